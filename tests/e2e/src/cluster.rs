@@ -59,7 +59,9 @@ impl ClusterBuilder {
         // Names are short because the path of a Unix socket is limited to 107 bytes.
         let work_dir = tempfile::Builder::new().prefix("blockd-").tempdir()?.keep();
         let dir = match self.parent {
-            Some(parent) => parent.join(work_dir.file_name().context("the work directory has no name")?),
+            Some(parent) => {
+                parent.join(work_dir.file_name().context("unnamed work directory")?).with_extension("d")
+            }
             None => work_dir.join("cluster"),
         };
         let watchdog = start_watchdog(&self.host, &dir, &work_dir)?;

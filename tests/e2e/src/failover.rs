@@ -53,6 +53,7 @@ pub fn fail_replica(cluster: &Cluster, signal: &str, also: &str) -> Result<Durat
     let mut guest = cluster.start_load("n1", VOLUME, LOG, "--secs 15")?;
     guest.wait_for_writes(WARM_UP_WRITES)?;
     cluster.signal(&format!("{victim} {also}"), signal)?;
+    guest.wait_for_writes(1)?;
     let report = guest.finish()?;
     recover_and_check(cluster, "n1")?;
     Ok(report.longest_request)
@@ -158,6 +159,7 @@ pub fn kill_metad_leader(cluster: &Cluster) -> Result<(Duration, Duration)> {
     let start = Instant::now();
     cluster.create_volume("after-election", "64MiB")?;
     let creation = start.elapsed();
+    guest.wait_for_writes(1)?;
     let report = guest.finish()?;
     recover_and_check(cluster, "n1")?;
     Ok((report.longest_gap, creation))

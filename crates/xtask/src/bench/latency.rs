@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use e2e::qemu::StorageDaemon;
-use e2e::{Host, Run, binaries, failover, prerequisites};
+use e2e::{Host, Run, binaries, failover, prerequisites, wait_until};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -111,6 +111,16 @@ pub fn control() -> Result<()> {
         limits.check(&format!("deletion of {name} while a node is down"), deletion, 3 * SECOND);
     }
     cluster.destroy()?;
+
+    let cluster = Host::release()?.cluster(3).start()?;
+    cluster.create_volume("allocated", "16MiB")?;
+    cluster.create_volume("large", "1GiB")?;
+    cluster.write("n2", "allocated", "allocated.log", 3, "--span 4MiB")?;
+    wait_until("a write to fail", 120, || Ok(cluster.try_write("n1", "large", "large.log", 3)?.errors > 0))?;
+    let mut guest = cluster.start_load("n2", "allocated", "allocated.log", "--span 4MiB")?;
+    limits.check("170 overwrites on full drives", timed(|| guest.wait_for_writes(170))?, SECOND);
+    guest.stop()?;
+    cluster.destroy()?;
     limits.finish()
 }
 
@@ -125,8 +135,13 @@ pub fn simulator() -> Result<()> {
 
 pub fn verify() -> Result<()> {
     prerequisites::require(&["debootstrap"])?;
-    let on_two_cores =
-        |args: &str| Command::new("taskset").words("-c 0,1 tools/clean-room.sh").words(args).run_attached();
+    let on_two_cores = |args: &str| {
+        Command::new("taskset")
+            .env_remove("CI")
+            .words("-c 0,1 tools/clean-room.sh")
+            .words(args)
+            .run_attached()
+    };
     // The first use bootstraps Debian, which is not part of the measurement.
     on_two_cores("root true")?;
     let mut limits = Limits::default();

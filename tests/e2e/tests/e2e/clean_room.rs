@@ -11,6 +11,8 @@ fn demo_and_verify_as(user: &str) -> Result<()> {
         prerequisites::require(&["debootstrap"])?;
         ["demo", "verify"].into_iter().try_for_each(|task| {
             let mut script = Command::new(binaries::workspace_root().join("tools/clean-room.sh"));
+            // An unprivileged user must be allowed to skip the tests that need root.
+            script.env_remove("CI");
             // Without a terminal the demo exits by itself.
             script.args([user, "cargo", "xtask", task]).stdin(std::process::Stdio::null()).run_attached()
         })

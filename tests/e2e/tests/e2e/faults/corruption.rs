@@ -112,9 +112,9 @@ fn bad_block_events(cluster: &Cluster, volume: &str) -> Result<(u64, u64)> {
     for event in cluster.json("events --limit 10000")?.list("events")? {
         // The counts appear only in the event's text.
         let text = event.string("text")?;
-        if event["kind"] == "BadBlocks" && text.contains(&format!("volume {volume}")) {
+        if event["kind"] == "BadBlocks" && text.starts_with(&format!("Volume {volume}: ")) {
             let numbers: Vec<u64> = text.split([' ', ',']).filter_map(|word| word.parse().ok()).collect();
-            let [newly_found, newly_repaired, ..] = numbers[..] else { bail!("expected two counts: {text}") };
+            let [newly_found, .., newly_repaired] = numbers[..] else { bail!("expected two counts: {text}") };
             found += newly_found;
             repaired += newly_repaired;
         }

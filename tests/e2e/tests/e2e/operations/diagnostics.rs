@@ -87,7 +87,7 @@ fn verify_on_the_wrong_node_names_the_right_one() -> Result<()> {
     cluster.wait("v", "attached")?;
     for socket in [cluster.admin_socket("n2"), cluster.path("missing.sock")] {
         let refusal = verify_through(&socket)?.error_code("E1215")?.exit_code(8)?;
-        refusal.mentions(&["on node n1", "fix: on n1: blockctl volume verify v"])?;
+        refusal.mentions(&["on node n1", "fix: run this on n1: blockctl volume verify v"])?;
     }
     verify_through(&cluster.admin_socket("n1"))?.success()?;
     guest.stop()?;
@@ -100,7 +100,7 @@ fn node_failure_without_a_spare_node_asks_for_action() -> Result<()> {
     let cluster = cluster_with_volume(&Host::shared()?)?;
     let victim = cluster.replicas("v")?.pop().context("the volume has no replicas")?;
     cluster.kill(&victim)?;
-    let action = format!("no other node has room: add one, or start {victim}");
+    let action = format!("no other node has capacity: add a node, or start {victim}");
     wait_for_status(&cluster, &action, |status| {
         health_check(status, "NODE_DOWN").is_some_and(|check| check["action"] == action)
     })?;

@@ -29,7 +29,7 @@ fn shrinking_is_refused_without_force_over_data_and_under_a_guest() -> Result<()
     // Without `--discard`, the job fails when it finds data beyond the new end.
     let mut shrink = cluster.command("--format json volume resize v --size 32MiB --force --wait 60");
     let job = shrink.outcome()?.exit_code(1)?.json()?;
-    assert!(job["state"] == "failed" && job.string("trouble")?.contains("is written"), "{job}");
+    assert!(job["state"] == "failed" && job.string("reason")?.contains("holds data"), "{job}");
     assert_eq!(size(&cluster)?, 64 * MIB);
     cluster.check("n2", "v", "full.log")?;
     cluster.wait("v", "detached")?;

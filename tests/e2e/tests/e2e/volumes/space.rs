@@ -142,7 +142,7 @@ fn check_with_a_node_down(cluster: &Cluster, used: u64) -> Result<()> {
     cluster.wait_until_degraded("v", "n3")?;
     let json = query()?.json()?;
     assert_eq!(json.uint("missing_chunks")?, 0, "{json}");
-    assert_eq!((extents(&json, "used_bytes")?, extents(&json, "all_copies/taken_bytes")?), (used, 2 * used));
+    assert_eq!((extents(&json, "used_bytes")?, extents(&json, "all_copies/used_bytes")?), (used, 2 * used));
     cluster.start("n3")?;
     cluster.wait("v", "healthy")
 }
