@@ -1,8 +1,9 @@
 //! Limits that keep one NBD client from monopolizing the event loop or the node's memory.
 //!
-//! **Extent lookups.** Block status requests cost CPU time but no I/O, and one packet can contain thousands
-//! of them. Only a few start per event loop iteration and per volume. The others are deferred and served
-//! round-robin, first across volumes and then across a volume's connections.
+//! **Extent lookups.** A block status request is a lookup in the in-memory tables of a replica, on this node
+//! or another. It reads no drive but costs CPU time, and one packet can contain thousands of them. Lookups
+//! are limited per event loop iteration and per [`LookupKey`]. The excess is deferred and served round-robin,
+//! first across keys and then across a key's connections.
 //!
 //! **Partial writes.** The buffer for a write is allocated when its header arrives. If such buffers exceed a
 //! node-wide limit, the connections that have been silent for longest are closed.
@@ -18,15 +19,15 @@ use std::ops::Bound::{Excluded, Unbounded};
 /// Maximum number of lookups started per event loop iteration, over all clients. Each takes up to a
 /// millisecond, and heartbeats and other guests' I/O must run in between.
 const LOOKUPS_PER_ITERATION: usize = 2;
-/// Maximum number of lookups in flight per volume. They may run on another node, which also serves other
-/// clients.
-const LOOKUPS_PER_VOLUME: usize = 2;
-/// A lookup that is older than this is blocked on something other than CPU, and no longer counts against its
-/// volume.
+/// Maximum number of lookups in flight per [`LookupKey`]. They may run on another node, which also serves
+/// other clients. The limit is soft: lookups older than [`LOOKUP_STALL_TIMEOUT`] do not count.
+const LOOKUPS_PER_KEY: usize = 2;
+/// A lookup that is older than this is blocked on something other than CPU, and no longer counts against
+/// [`LOOKUPS_PER_KEY`].
 const LOOKUP_STALL_TIMEOUT: Span = Span::millis(500);
 
-/// The unit of lookup accounting: a branch, and whether the export is read-only. A volume's snapshots share
-/// one entry.
+/// The unit of lookup accounting: a branch (the line of history that a volume's name points to), and whether
+/// the export is read-only. A branch's writable export thus has one budget, and its snapshots share another.
 pub(super) type LookupKey = (BranchId, bool);
 
 /// Node-wide accounting of lookups and partial writes.
@@ -34,20 +35,21 @@ pub(super) type LookupKey = (BranchId, bool);
 pub(super) struct Budget {
     /// Lookups started in the current iteration.
     lookups: usize,
-    /// The volumes that have lookups in flight or deferred.
-    volumes: BTreeMap<LookupKey, Lookups>,
-    /// The volume that was served last, for round-robin.
+    /// The keys that have lookups in flight or deferred.
+    by_key: BTreeMap<LookupKey, Lookups>,
+    /// The key that was served last, for round-robin.
     last: LookupKey,
     /// Total bytes that all connections hold for partial writes.
     partial_write_bytes: usize,
 }
 
-/// The lookups of one volume.
+/// The lookups of one [`LookupKey`].
 #[derive(Default)]
 struct Lookups {
     /// Start times of the lookups in flight, oldest first.
     in_flight: Vec<Time>,
-    /// Lookups that have not started, by connection.
+    /// Lookups that have not started, by connection. Each queue is bounded, because the NBD server stops
+    /// reading from a connection that has [`proto::limits::EXPORT_CREDIT_REQUESTS`] unanswered requests.
     deferred: BTreeMap<ConnId, VecDeque<(RequestId, Op)>>,
     /// The connection that was served last, for round-robin.
     last: Option<ConnId>,
@@ -56,7 +58,7 @@ struct Lookups {
 impl Lookups {
     /// Returns the earliest time at which another lookup may start.
     fn free_at(&self) -> Time {
-        let nth = self.in_flight.len().checked_sub(LOOKUPS_PER_VOLUME);
+        let nth = self.in_flight.len().checked_sub(LOOKUPS_PER_KEY);
         nth.map_or(Time::ZERO, |nth| self.in_flight[nth] + LOOKUP_STALL_TIMEOUT)
     }
     fn next(&mut self) -> Option<(ConnId, RequestId, Op)> {
@@ -78,40 +80,41 @@ fn next_round_robin<K: Ord + Copy, V>(
     eligible: impl Fn(&V) -> bool,
 ) -> Option<K> {
     let after = last.map_or(Unbounded, Excluded);
-    all.range((after, Unbounded)).chain(all).find(|(_, volume)| eligible(volume)).map(|(k, _)| *k)
+    all.range((after, Unbounded)).chain(all).find(|(_, value)| eligible(value)).map(|(key, _)| *key)
 }
 
 impl Budget {
     /// Dequeues the next deferred lookup that may start.
     fn next(&mut self, now: Time) -> Option<(ConnId, RequestId, Op)> {
-        let ready = |volume: &Lookups| !volume.deferred.is_empty() && volume.free_at() <= now;
-        self.last = next_round_robin(&self.volumes, Some(self.last), ready)?;
-        let found = self.volumes.get_mut(&self.last)?.next();
+        let ready = |lookups: &Lookups| !lookups.deferred.is_empty() && lookups.free_at() <= now;
+        self.last = next_round_robin(&self.by_key, Some(self.last), ready)?;
+        let found = self.by_key.get_mut(&self.last)?.next();
         self.remove_if_idle(self.last);
         found
     }
 
     fn remove_if_idle(&mut self, key: LookupKey) {
         if self
-            .volumes
+            .by_key
             .get(&key)
-            .is_some_and(|volume| volume.in_flight.is_empty() && volume.deferred.is_empty())
+            .is_some_and(|lookups| lookups.in_flight.is_empty() && lookups.deferred.is_empty())
         {
-            self.volumes.remove(&key);
+            self.by_key.remove(&key);
         }
     }
 
-    /// Records that a lookup was passed to the state machine.
+    /// Charges a lookup to both limits when it is passed to [`node::Node`], the state machine that serves
+    /// guest I/O.
     pub fn start_lookup(&mut self, now: Time, key: LookupKey) {
         self.lookups += 1;
-        self.volumes.entry(key).or_default().in_flight.push(now);
+        self.by_key.entry(key).or_default().in_flight.push(now);
     }
 
     /// Records the completion of the lookup that started at `started`.
     pub fn finish_lookup(&mut self, started: Time, key: LookupKey) {
-        let volume = self.volumes.get_mut(&key).expect("the lookup was started");
-        let at = volume.in_flight.iter().position(|t| *t == started).expect("the lookup is in flight");
-        volume.in_flight.remove(at);
+        let lookups = self.by_key.get_mut(&key).expect("the lookup was started");
+        let at = lookups.in_flight.iter().position(|t| *t == started).expect("the lookup is in flight");
+        lookups.in_flight.remove(at);
         self.remove_if_idle(key);
     }
 }
@@ -141,14 +144,17 @@ impl Exports {
     }
 
     /// Returns `op` if it may start now. A lookup that exceeds a limit is deferred instead.
+    ///
+    /// This only checks the limits. The caller must pass `op` to `submit_request`, which charges it, before
+    /// admitting another.
     pub(super) fn admit(&mut self, id: ConnId, request: RequestId, op: Op) -> Option<Op> {
         let Some(key) = self.lookup_key(id, &op) else { return Some(op) };
-        let busy = |volume: &Lookups| volume.free_at() > self.now || !volume.deferred.is_empty();
-        if self.budget.lookups < LOOKUPS_PER_ITERATION && !self.budget.volumes.get(&key).is_some_and(busy) {
+        let busy = |lookups: &Lookups| lookups.free_at() > self.now || !lookups.deferred.is_empty();
+        if self.budget.lookups < LOOKUPS_PER_ITERATION && !self.budget.by_key.get(&key).is_some_and(busy) {
             return Some(op);
         }
-        let volume = self.budget.volumes.entry(key).or_default();
-        volume.deferred.entry(id).or_default().push_back((request, op));
+        let lookups = self.budget.by_key.entry(key).or_default();
+        lookups.deferred.entry(id).or_default().push_back((request, op));
         None
     }
 
@@ -167,7 +173,9 @@ impl Exports {
             let oldest =
                 waiting.min_by_key(|(id, connection)| (connection.last_received, id.0)).map(|(id, _)| *id);
             let oldest = oldest.expect("some connection holds a partial write");
-            self.reject("it stalled during a write while the memory limit for partial writes was exceeded");
+            self.log_rejection(
+                "it stalled during a write while the memory limit for partial writes was exceeded",
+            );
             self.drop_connection(ring, oldest);
         }
     }
@@ -175,15 +183,15 @@ impl Exports {
     /// Releases the memory and the deferred lookups of a closed connection.
     pub(super) fn release(&mut self, id: ConnId, partial_write_bytes: usize) {
         self.budget.partial_write_bytes -= partial_write_bytes;
-        self.budget.volumes.retain(|_, volume| {
-            volume.deferred.remove(&id);
-            !volume.in_flight.is_empty() || !volume.deferred.is_empty()
+        self.budget.by_key.retain(|_, lookups| {
+            lookups.deferred.remove(&id);
+            !lookups.in_flight.is_empty() || !lookups.deferred.is_empty()
         });
     }
 
     /// Returns when a deferred lookup can start, or `Time::NEVER` if there is none.
     pub(super) fn deferred_wake(&self) -> Time {
-        let waiting = self.budget.volumes.values().filter(|volume| !volume.deferred.is_empty());
-        waiting.map(|volume| volume.free_at().max(self.now)).min().unwrap_or(Time::NEVER)
+        let waiting = self.budget.by_key.values().filter(|lookups| !lookups.deferred.is_empty());
+        waiting.map(|lookups| lookups.free_at().max(self.now)).min().unwrap_or(Time::NEVER)
     }
 }

@@ -161,7 +161,7 @@ impl Exports {
                     self.handshakes.push_back((now + self.limits.handshake, id));
                 }
                 Some(conn) if conn.server.export().is_none() => {
-                    self.reject("it did not select an export before the handshake timeout");
+                    self.log_rejection("it did not select an export before the handshake timeout");
                     self.drop_connection(ring, id);
                 }
                 _ => {}
@@ -220,7 +220,7 @@ impl Exports {
     }
 
     /// Counts a rejected client and logs the reason, subject to a rate limit.
-    fn reject(&mut self, reason: &str) {
+    fn log_rejection(&mut self, reason: &str) {
         self.rejected += 1;
         if self.now >= self.next_reject_log {
             self.next_reject_log = self.now + REJECT_LOG_INTERVAL;
@@ -246,7 +246,7 @@ impl Exports {
     /// Takes over a newly accepted connection, or closes it if a limit is reached.
     pub fn accept(&mut self, ring: &mut Ring<Tag>, socket: OwnedFd) {
         if let Some(reason) = self.rejection_reason(&socket) {
-            return self.reject(reason);
+            return self.log_rejection(reason);
         }
         let id = ConnId(self.next_connection);
         self.next_connection += 1;

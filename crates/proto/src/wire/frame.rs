@@ -2,8 +2,8 @@
 //!
 //! A frame consists of a 128-byte header with its own CRC, a body, and a payload of whole blocks. The
 //! `encode_*` functions append frames to a buffer that the caller reuses, and the
-//! [`deframer`](crate::deframer) decodes them. Writes, acknowledgements and read replies are on the hot path
-//! and have fixed layouts. The other bodies use postcard.
+//! [`deframer`](crate::deframer) decodes them. `Write`, `Acks` and `ReadDone` are on the hot path and have
+//! fixed layouts, as do `Repair` and `Refuse`. The remaining bodies are empty or use postcard.
 //!
 //! The deframer of the same version accepts the encoding of every valid message. All lengths are in the
 //! header, so the receiver validates them before it reads the body.
@@ -22,6 +22,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 /// The first four bytes of every frame.
 pub const MAGIC: [u8; 4] = *b"blkD";
 /// The newest protocol version that this build supports.
+///
+/// The encoder writes this version into every frame, whereas the receiver demands the negotiated one. The two
+/// agree only as long as [`PROTOCOL_VERSION_MIN`] equals this constant.
 pub const PROTOCOL_VERSION: u16 = 8;
 /// The oldest protocol version that this build supports. No release used an older one.
 pub const PROTOCOL_VERSION_MIN: u16 = 8;
@@ -83,11 +86,15 @@ macro_rules! kinds {
     };
 }
 kinds! {
+    // Handshake. `Refuse` rejects or ends the whole connection, whereas `Refused` rejects one request.
     Hello = 1; Refuse = 2;
+    // Requests, mostly from a session (the only writer of a volume) to a replica. See `Request`.
     Write = 16; Flush = 17; Watermarks = 18; Configure = 19; Fence = 20; Create = 21;
     ResyncBegin = 22; ResyncFetch = 23; ResyncEnd = 24; ClearDoubt = 25; Read = 26; Manifest = 27;
     Digest = 28; Repair = 29; Credit = 30; Map = 31; Verify = 32; Lease = 33; LeaseReturn = 34; Ping = 35;
     Changes = 36; FindAbsent = 37; Usage = 38; GuestRead = 39; HandOver = 40; HandOverWhenIdle = 41;
+    // Replies. See `Reply`. `FlushBegun` and `FlushDone` announce each flush of a drive, whatever caused it,
+    // whereas `Flushed` completes one `Flush` request.
     Acks = 64; Refused = 65; FlushBegun = 66; FlushDone = 67; Flushed = 68; FenceReport = 69; Done = 70;
     ResyncProgress = 71; ResyncFetched = 72; ResyncFailed = 73; ReadDone = 74; ManifestPage = 75; DigestDone = 76;
     CreditGranted = 77; MapDone = 78; Verified = 79; Leased = 80; Revoke = 81; DriveState = 82;
@@ -110,6 +117,8 @@ impl Kind {
     pub const fn body_max(self) -> usize {
         match self {
             Kind::Write => RECORD_BYTES,
+            // Lists the sender's drives, but arrives before the peer has been validated, so its limit is
+            // lower than the general one.
             Kind::Hello => 4 << 20,
             // Later versions may append fields.
             Kind::Refuse => 1024,
@@ -147,13 +156,16 @@ pub struct RawHeader {
     pub payload_len: U32,
     /// The CRC-32C of the body.
     pub body_checksum: U32,
-    /// Matches a reply to its request.
+    /// Matches a reply to its request. It is 0 if the sender needs no matching reply, and in unsolicited
+    /// replies such as `Revoke`, `DriveState` and `BadBlocks`. `Acks` also has 0, because each
+    /// acknowledgement identifies its write by version.
     pub token: U64,
     /// See [`Scope::drive`].
     pub drive: U64,
     /// See [`Scope::branch`].
     pub branch: U64,
-    /// See [`Scope::incarnation`].
+    /// Identifies one placement of a replica on the drive, so that requests for an earlier placement are
+    /// refused. See [`Scope::incarnation`].
     pub incarnation: U64,
     /// See [`Scope::configuration`].
     pub configuration: U64,
@@ -161,9 +173,10 @@ pub struct RawHeader {
     pub chunk: U32,
     /// See [`Scope::epoch`].
     pub epoch: U32,
-    /// The session's committed watermark.
+    /// The session's committed watermark: all in-sync replicas have acknowledged the writes up to this
+    /// version.
     pub committed: RawVersion,
-    /// The session's durable watermark.
+    /// The session's durable watermark: all in-sync replicas have flushed the writes up to this version.
     pub durable: RawVersion,
     /// Only [`FLAG_HAS_CREDIT`] is defined.
     pub flags: U32,
@@ -194,7 +207,8 @@ impl RawVersion {
     }
 }
 
-/// The header flag of a write that spends a credit for a new extent.
+/// The header flag of a write that spends a *credit*: one free extent that the drive has reserved for the
+/// session, so that the write cannot fail for lack of space.
 pub const FLAG_HAS_CREDIT: u32 = 1;
 
 /// The 32-byte binary layout of an [`Ack`]. The frame header supplies the drive.
@@ -289,7 +303,7 @@ pub struct Header {
     pub payload_len: usize,
     /// The expected CRC-32C of the body.
     pub body_checksum: u32,
-    /// Matches a reply to its request.
+    /// Matches a reply to its request. See [`RawHeader::token`].
     pub token: u64,
     /// The frame's address and the session's state.
     pub scope: Scope,
@@ -461,8 +475,10 @@ pub fn encode_request(out: &mut Vec<u8>, frame: &RequestFrame) {
         Request::Flush => builder.end(Kind::Flush),
         Request::Watermarks => builder.end(Kind::Watermarks),
         Request::Configure { configuration } => builder.postcard(Kind::Configure, configuration),
+        // `number` identifies this fence request, and the `FenceReport` repeats it.
         Request::Fence { number, holder, size } => builder.postcard(Kind::Fence, (number, holder, size)),
         Request::Create { info, chunks } => builder.postcard(Kind::Create, (info, chunks)),
+        // In the resync requests and their replies, `number` identifies the resync attempt.
         Request::ResyncBegin { attempt } => builder.postcard(Kind::ResyncBegin, attempt),
         Request::ResyncFetch { number } => builder.postcard(Kind::ResyncFetch, number),
         Request::ResyncEnd { number } => builder.postcard(Kind::ResyncEnd, number),
@@ -513,6 +529,8 @@ pub fn encode_reply(out: &mut Vec<u8>, frame: &ReplyFrame) {
             builder.end(Kind::Acks);
         }
         Reply::ReadDone { runs, checksums, payload } => {
+            // A reply to a resync target has more checksums than blocks: the expected checksums of bad blocks
+            // follow, although their data is not sent.
             assert!(checksums.len() >= payload.blocks(), "every block needs a checksum");
             let count = u32::try_from(runs.len()).expect("a run is at least one block");
             builder.append(&count.to_le_bytes());

@@ -1,7 +1,11 @@
 //! The superblock: the drive's identity and layout, the journal's tail, and the outcome of the last mount.
 //!
-//! There are two copies of up to 16 pages each. The valid copy with the higher sequence number is current,
-//! and the next update overwrites the other copy.
+//! There are two copies of up to 16 pages each. The valid copy with the higher [`Superblock::sequence`] is
+//! current, and the next update overwrites the other copy.
+//!
+//! A *batch* is one write to the journal, and *batch numbers* count these writes independently of `sequence`.
+//! *Table pages* describe the drive's data extents. *Record pages* describe its replicas and their *branches*
+//! (lines of a volume's history). `docs/internals/disk-format.md` is the specification.
 
 use super::crc_without;
 use crate::event::Failure;
@@ -37,7 +41,7 @@ const FLAG_WRITE_THROUGH: u32 = 4;
 /// Identifies a journal entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct EntryId {
-    /// The sequence number of the entry's batch.
+    /// The number of the entry's batch.
     pub seq: u64,
     /// The entry's index within the batch.
     pub index: u32,
@@ -48,7 +52,7 @@ pub struct EntryId {
 pub struct Superblock {
     /// Compatible feature bits, preserved as they were read.
     pub compatible: u64,
-    /// Increases with each update. Identifies the newer copy.
+    /// Counts the updates of the superblock, and so identifies the newer copy. It is not a batch number.
     pub sequence: u64,
     /// The cluster that owns the drive.
     pub cluster: ClusterId,
@@ -68,18 +72,24 @@ pub struct Superblock {
     pub mount_count: u64,
     /// The journal position where replay starts, in pages since the format.
     pub tail: u64,
-    /// The sequence number of the batch at the tail.
+    /// The number of the batch at the tail.
     pub tail_seq: u64,
     /// The checksum of the header before the tail.
     pub tail_prev: u32,
-    /// The chunk of the journal index where replay starts.
+    /// The chunk of the journal index where replay starts. The index holds compact copies of batch headers,
+    /// and is written in chunks of a few pages. These are unrelated to the chunks of a volume.
     pub tail_chunk: u64,
-    /// The sequence number at which the last mount found the end of the journal. From here on, only headers
-    /// written by that mount or a later one are valid.
+    /// The number of the first batch that the last mount did not find. Each header holds the checksum of its
+    /// predecessor, and that chain ended here. From this batch on, only headers with at least this
+    /// `mount_count` are valid, so a leftover from before the crash cannot extend the chain.
     pub chain_end: u64,
-    /// All batches up to this sequence number were flushed when the superblock was written.
+    /// All batches up to this number were flushed when the superblock was written.
     pub flushed: u64,
-    /// A branch is in doubt if its doubt was last cleared before this sequence number.
+    /// The number of the first batch after the most recent possible loss of acknowledged but unflushed
+    /// writes, as in a power failure. It is 0 if there has been none.
+    ///
+    /// Each branch records the batch in which it was created or last reconciled with its other replicas. If
+    /// that number is lower, the branch is *in doubt*: this drive may lack some of its acknowledged writes.
     pub doubt_at: u64,
     /// The last mount that metad confirmed.
     pub confirmed: MountId,
@@ -95,18 +105,23 @@ pub struct Superblock {
     pub scrub_position: u32,
     /// The positions of the zones.
     pub layout: Layout,
-    /// The mount history, oldest first. metad uses it to detect a drive that was rolled back or cloned.
+    /// The mount history, oldest first. metad uses it to detect a drive that was restored from an image or
+    /// copied.
     pub mounts: ArrayVec<MountId, MOUNTS_MAX>,
-    /// Entries of large writes whose data did not survive a crash. Every later replay must skip them.
+    /// Entries of large writes whose data did not survive a crash. (A large write covers a whole extent, and
+    /// its data bypasses the journal.) Every later replay must skip them. An entry is removed from this list
+    /// when the journal's tail passes its batch.
     pub dropped: Vec<EntryId>,
 }
 
+/// The first page of a copy as it is stored. [`Superblock`] and [`Layout`] describe the fields.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 struct Raw {
     magic: [u8; 8],
     crc: U32,
     version: U16,
+    /// The length of this copy in pages.
     pages: U16,
     compatible: U64,
     read_only: U64,
@@ -126,7 +141,8 @@ struct Raw {
     flushed: U64,
     doubt_at: U64,
     confirmed: U64,
-    /// The default encryption key of the drive's blocks. Always 0, which means unencrypted.
+    /// Reserved for the id of an encryption key. Written as 0, which means unencrypted, and not checked on
+    /// reading.
     key: U32,
     extents: U32,
     drive_pages: U64,
@@ -143,6 +159,7 @@ struct Raw {
     table_pages: U64,
     data_start: U64,
     mounts_len: U32,
+    /// The number of dropped entries. The list itself starts on the second page.
     dropped: U32,
     mounts: [U64; MOUNTS_MAX],
     page_writes: U64,
@@ -174,8 +191,10 @@ impl Superblock {
         out.freeze()
     }
 
-    /// Decodes one copy. Returns `None` if the bytes are not a valid superblock, and `Some(Err(_))` if they
-    /// are intact but have an unsupported version or feature.
+    /// Decodes one copy. Returns `Some(Err(_))` if it is intact but has an unsupported version or feature.
+    ///
+    /// Returns `None` if the magic number, length or checksum is wrong, and also if the checksum is right but
+    /// the layout or a list's length is impossible. [`newest`] uses the other copy in both cases.
     pub fn decode(bytes: &[u8]) -> Option<Result<Superblock, Failure>> {
         let (raw, _) = Raw::read_from_prefix(bytes).ok()?;
         let pages = usize::from(raw.pages.get());
@@ -340,7 +359,8 @@ pub fn newest(copies: [&[u8]; 2]) -> Result<(u8, Superblock), Failure> {
         let Some(found) = Superblock::decode(bytes) else { continue };
         let newer = match (&found, &best) {
             (Ok(superblock), Some((_, Ok(b)))) => superblock.sequence > b.sequence,
-            // A copy written by a newer version of blockd forbids falling back to the older copy.
+            // An intact copy with an unsupported version (older or newer) or feature may be the current one,
+            // so the other copy must not be used in its place.
             (Ok(_), Some((_, Err(_)))) => false,
             _ => true,
         };

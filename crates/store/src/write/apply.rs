@@ -173,7 +173,7 @@ impl Store {
         for block in blocks_in(masks.bad) {
             self.reporter.add(&mut self.cx, physical, block);
         }
-        self.recheck_chain(physical);
+        self.recheck_with_older(physical);
     }
 
     fn apply_markers(&mut self, change: &MarkerChange, seq: u64) {
@@ -204,7 +204,7 @@ impl Store {
             {
                 self.reclaimer.add(marker);
             }
-            self.recheck_chain(marker);
+            self.recheck_with_older(marker);
         }
     }
 
@@ -261,7 +261,7 @@ impl Store {
 
     /// Like [`Store::recheck_older`], for a change that may be in a sealed generation. That generation's view
     /// may have been withdrawn in the meantime, so `physical` itself may be garbage too.
-    pub(super) fn recheck_chain(&mut self, physical: PhysicalExtent) {
+    pub(super) fn recheck_with_older(&mut self, physical: PhysicalExtent) {
         self.collector.schedule_if_sealed(&mut self.cx, physical);
         self.recheck_older(physical);
     }

@@ -1,7 +1,19 @@
 //! Group commit: seals queued operations into journal batches, and acknowledges them.
 //!
+//! A *batch* is one write to the journal: a header with one entry per operation, followed by payload blocks.
+//! Entries are measured in *units* of 128 bytes. Two kinds of entry matter here:
+//!
+//! - A *watermark entry* records up to which version a branch's writes are acknowledged by, and flushed on,
+//!   all in-sync replicas. These entries come first in a batch and belong to no operation.
+//! - A *large write* covers a whole extent. Its data is already in the data zone, so its entry has no
+//!   payload.
+//!
 //! Batch writes may complete in any order, but batches are applied and acknowledged strictly in sequence.
-//! Recovery stops at the first missing batch, so an earlier acknowledgement could be lost in a crash.
+//! Recovery stops at the first missing batch, so a batch that was acknowledged ahead of its predecessor could
+//! be lost when the process crashes.
+//!
+//! An acknowledgement does not mean that a write is durable. The write survives a crash of the process, but
+//! may be lost in a power failure until the drive has been flushed.
 
 use crate::context::{Context, Job, Phase, ReplyTo};
 use crate::event::{Effect, IoOp, Notice, Source};
@@ -24,6 +36,7 @@ const MAX_PAYLOAD_BLOCKS: usize = 128;
 /// The size of a batch that is about to be sealed.
 #[derive(Clone, Copy)]
 struct BatchSize {
+    /// The number of operations taken from the queue.
     ops: usize,
     /// Entry units in the header.
     units: usize,
@@ -40,7 +53,9 @@ impl BatchSize {
     /// entries.
     fn fit(cx: &Context, units: usize) -> BatchSize {
         let disk = cx.disk();
-        // A mount may have to list every unflushed large write in the superblock as dropped.
+        // A power failure may keep a large write's entry but lose its data. The next mount then lists the
+        // entry in `Superblock::dropped`, so that list needs room for every unflushed large write on top of
+        // its current contents. Filling at most half of the list leaves a safety margin.
         let mut droppable =
             disk.superblock.current().dropped.len() + disk.journal.unflushed_large_writes() as usize;
         let mut size = BatchSize { ops: 0, units, blocks: 0 };
@@ -65,11 +80,16 @@ impl BatchSize {
 }
 
 impl Store {
+    /// Returns true if it is worth waking up to call [`Store::seal_batches`]: another batch may be in flight,
+    /// and the last attempt did not stall. The caller checks for work and for the throttle.
     pub(crate) fn can_seal(&self) -> bool {
         self.cx.disk().journal.can_write() && !self.cx.intake.is_stalled()
     }
 
     /// Seals queued operations into batches, as far as the journal and the throttle allow.
+    ///
+    /// Unlike [`Store::can_seal`], this ignores an earlier stall. The attempt just fails again if the cause
+    /// remains.
     pub(crate) fn seal_batches(&mut self) {
         loop {
             let cx = &self.cx;
@@ -87,13 +107,19 @@ impl Store {
         let watermarks = self.watermarks.take_entries(&mut cx.disk_mut().records);
         let size = BatchSize::fit(cx, watermarks.len());
         if size.ops == 0 && cx.intake.has_queued() {
-            // Only the limit on unflushed large writes can exclude the first operation, and a flush lifts it.
+            // Any single operation fits the size limits of a batch, so the first one is a large write for
+            // which `Superblock::dropped` has no room. A flush frees the room reserved for unflushed large
+            // writes. Entries that are already listed leave only when a checkpoint moves the journal's tail
+            // past them.
             cx.flusher.request();
             cx.intake.stall();
         }
         let Some(position) = cx.disk().journal.next_position(size.pages()).filter(|_| size.units > 0) else {
             self.watermarks.put_back(&mut cx.disk_mut().records, &watermarks);
+            // The journal also refuses batches when too many are missing from its index (the compact copy of
+            // the headers that a mount reads). Only flushed batches can be indexed.
             cx.flusher.request_if(cx.disk().journal.index_lags());
+            // `stall` returns true only at the start of a stall, so each stall is reported once.
             if size.units > 0 && cx.intake.stall() {
                 cx.notice(Notice::JournalFull);
             }
@@ -120,6 +146,7 @@ impl Store {
         };
         let (header, crc) =
             header.encode(*drive, size.units, |bytes| encode_entries(bytes, watermarks, &ops));
+        // The index gets the header without its padding: one unit of fixed fields, then the entries.
         index.add(seq, &header.bytes()[..(size.units + 1) * RECORD_BYTES]);
         let batch = Batch::new(position, pages, header.blocks() as u64, crc);
         let mut pieces = Vec::with_capacity(1 + ops.len());
@@ -138,6 +165,7 @@ impl Store {
         let offset = layout.journal(position);
         cx.flusher.add_dirty_bytes(pages * BLOCK as u64);
         cx.submit(Job::Batch(seq), IoOp::Write { offset, pieces });
+        // Seeded bug, enabled only in tests.
         if cx.bugs().ack_before_journal {
             self.acknowledge_early(seq);
         }
@@ -146,6 +174,7 @@ impl Store {
     /// Applies and acknowledges every written batch that no longer waits for an earlier one.
     pub(crate) fn on_batch_written(&mut self, seq: u64) {
         self.cx.disk_mut().journal.on_written(seq);
+        // Seeded bug, enabled only in tests.
         if self.cx.bugs().ack_without_prefix {
             self.acknowledge_early(seq);
         }
@@ -181,17 +210,20 @@ impl Store {
                 Completion::Done { token } => self.cx.reply(op.reply_to(token), Reply::Done),
                 Completion::Repaired { token } => {
                     self.reporter.on_repaired();
-                    // A merge may have been waiting for this block.
-                    self.recheck_chain(op.physical);
+                    // A merge of this extent's generations may have been waiting for this block.
+                    self.recheck_with_older(op.physical);
                     self.cx.notice(Notice::Repaired { branch, chunk, block: op.raw.first.get() });
                     self.cx.reply(op.reply_to(token), Reply::Done);
                 }
                 Completion::Fetched { token, written } => {
                     self.cx.emit(Effect::FetchApplied { token, result: Ok(written) })
                 }
+                // Garbage collection has freed extents. Its *drop* entries are unrelated to
+                // `Superblock::dropped`.
                 Completion::Collected => self.collector.on_drop_applied(),
                 Completion::Merged => self.collector.on_merge_applied(seq),
                 Completion::AfterFlush(response) => {
+                    // Seeded bug, enabled only in tests.
                     if self.cx.bugs().epoch_unflushed && matches!(*response, Deferred::Report { .. }) {
                         admin::respond(&mut self.cx, *response);
                     } else {
@@ -205,7 +237,8 @@ impl Store {
         }
     }
 
-    /// Implements two seeded bugs: acknowledges the writes of a batch that has not been applied.
+    /// Acknowledges the writes of a batch that has not been applied. Only seeded bugs call this: deliberate
+    /// faults that prove that the simulator detects the resulting data loss.
     fn acknowledge_early(&mut self, seq: u64) {
         let mut early = Vec::new();
         for op in &mut self.cx.disk_mut().journal.get_mut(seq).ops {
