@@ -353,7 +353,7 @@ pub enum Notice {
         /// The decoding error.
         error: proto::frame::FrameError,
     },
-    /// metad has found that a drive was rolled back or cloned. The drive will not serve.
+    /// metad has found that a drive was restored from an image or copied. The drive will not serve.
     DriveRolledBack {
         /// The drive.
         drive: DriveId,

@@ -5,12 +5,13 @@ use proto::{BranchId, DriveId, Epoch, NodeId, ProcessNumber, Time};
 use store::event::Failure;
 use volume::GuestError;
 
-/// A read lease that this node has granted.
+/// A read lease that this node has granted: its promise not to accept a newer session (writer) of a branch
+/// for a few seconds. Meanwhile the holder can serve reads without checking that it has been replaced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LeaseStatus {
     /// The node that holds the lease.
     pub node: NodeId,
-    /// The branch that the lease covers.
+    /// The branch (line of a volume's history) that the lease covers.
     pub branch: BranchId,
     /// The epoch of the holder's session.
     pub epoch: Epoch,
@@ -23,7 +24,7 @@ pub struct LeaseStatus {
 pub struct LinkStatus {
     /// The peer.
     pub node: NodeId,
-    /// The peer's process number, from its handshake.
+    /// The peer's process number, from its handshake. It increases each time blockd starts on that node.
     pub process: ProcessNumber,
 }
 
@@ -39,9 +40,11 @@ pub enum DriveState {
     },
     /// The drive is serving requests.
     Serving,
-    /// metad has found that the drive was rolled back or cloned, so it does not serve.
+    /// metad has found that the drive was restored from an image or copied, so it does not serve. This is
+    /// unrelated to the rollback of a volume.
     RolledBack,
-    /// The drive has failed, or was removed from the cluster.
+    /// The drive has stopped serving for the given reason. Besides faults, this covers a healthy drive that
+    /// an operator removed from the cluster ([`Failure::Removed`]).
     Failed(Failure),
     /// The drive was closed at shutdown, or has been mounted again under another handle.
     Closed,
@@ -58,7 +61,11 @@ pub struct DriveView {
     pub state: DriveState,
     /// When the drive entered that state.
     pub since: Time,
-    /// Whether the outcome of the mount is known: the drive is confirmed, rolled back or failed.
+    /// Whether the outcome of the mount is known: metad has confirmed or rejected it, or the drive has
+    /// failed.
+    ///
+    /// `state` does not show this, because a drive that was confirmed earlier in the same boot serves before
+    /// metad has responded.
     pub mount_resolved: bool,
     /// The fill level of the journal.
     pub journal: JournalUsage,
@@ -91,7 +98,8 @@ pub struct JournalUsage {
 /// An attachment that is waiting for metad to grant a session.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PendingAttachment {
-    /// The volume's name, or the branch id for a maintenance session.
+    /// The volume's name, or the branch id for a maintenance session (a session without a guest, opened for
+    /// work such as a resync).
     pub volume: String,
     /// The kind of session requested.
     pub kind: SessionKind,
@@ -114,8 +122,9 @@ pub struct VerifyState {
     pub total_bytes: u64,
     /// The number of bytes verified so far.
     pub verified_bytes: u64,
-    /// The byte offsets of the first 16 mismatches. Each is an extent that differs between replicas, or the first bad
-    /// block of an extent.
+    /// The byte offsets in the volume of up to 16 faulty extents. The list does not distinguish two kinds of
+    /// fault. If a replica has blocks that fail their checksums, the offset is that of the first such block.
+    /// Otherwise the replicas differ from each other, and the offset is the start of the extent.
     pub mismatch_offsets: Vec<u64>,
     /// Whether the verification has ended, successfully or not.
     pub finished: bool,
@@ -133,10 +142,11 @@ pub fn describe_refusal(refusal: &MetaRefusal) -> String {
             let takeover = if *live { "" } else { ", which is not responding; its session is being taken over" };
             format!("the volume is attached on node {name} (epoch {}){takeover}", epoch.0)
         }
-        MetaRefusal::OldEpoch { epoch } => format!("the session has been superseded by epoch {}", epoch.0),
+        MetaRefusal::OldEpoch { epoch } => format!("a newer session exists (epoch {})", epoch.0),
         MetaRefusal::Shrinking { job } => {
             format!("the volume is being shrunk; run `blockctl job wait {job}` or `blockctl job cancel {job}`")
         }
+        // No node has id 0. It means that the data changed for a reason other than a guest on another node.
         MetaRefusal::Superseded { node: NodeId(0), .. } => {
             "since the volume was last attached here, it was shrunk or lost unflushed writes in a power failure".into()
         }
@@ -146,7 +156,7 @@ pub fn describe_refusal(refusal: &MetaRefusal) -> String {
         MetaRefusal::Frozen => "metad was restored from a backup and is waiting for drives to report on the volume; \
                                 see `blockctl cluster status`"
             .into(),
-        MetaRefusal::RolledBack => "the drive was rolled back or cloned".into(),
+        MetaRefusal::RolledBack => "the drive was restored from an image or copied".into(),
         MetaRefusal::UnknownNode => "this node is not registered with metad yet".into(),
         MetaRefusal::UnknownDrive => "the drive is not registered with metad".into(),
         MetaRefusal::Removed { .. } => "the drive was removed from the cluster".into(),

@@ -54,7 +54,7 @@ id!(/// The index of an entry in metad's Raft log.
 id!(/// Identifies a background job that an operator can inspect and cancel. IDs start at 1.
     JobId(u64), "j");
 id!(/// A random ID for one mount of a drive. The drive records its mounts, which lets metad detect a drive
-    /// that was rolled back or cloned.
+    /// that was restored from an image or copied.
     MountId(u64), "open");
 id!(/// Identifies a guest request within its export. Each ticket must be completed exactly once.
     Ticket(u64), "t");

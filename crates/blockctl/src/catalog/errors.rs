@@ -68,7 +68,7 @@ pub const ERRORS: &[Entry] = entries! {
     /// 1. Run `blockctl drive drain DRIVE` and wait for the job to finish.
     /// 2. Run `blockctl drive remove DRIVE`. The node then closes the drive.
     /// 3. Reformat it with `blockctl drive add PATH --force=REASON`.
-    E1106 "Drive was rolled back or cloned"
+    E1106 "Drive was restored from an image or copied"
 
     /// A node ID belongs to the state directory (`state_dir`) that first registered it, and a process
     /// with another state directory tried to use the same ID. Either `blockd.toml` was copied from

@@ -35,7 +35,7 @@ pub const HEALTH: &[Entry] = entries! {
 
     /// The drive may be missing acknowledged writes. Its replicas are no longer read, and are rebuilt
     /// on other drives. E1106 explains how to reuse the drive.
-    DRIVE_ROLLED_BACK "Drive was rolled back or cloned"
+    DRIVE_ROLLED_BACK "Drive was restored from an image or copied"
 
     /// Usage is above `warn_percent` (default 80). Writes are not affected yet. Plan to free space or
     /// add drives.

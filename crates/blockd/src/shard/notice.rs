@@ -20,7 +20,7 @@ pub fn log(notice: &Notice) {
             warn!(peer = or_empty(node.as_ref()), %error, "invalid frame from a peer; connection closed");
         }
         Notice::DriveRolledBack { drive } => {
-            error!(%drive, "drive was rolled back or cloned and will not serve")
+            error!(%drive, "drive was restored from an image or copied and will not serve")
         }
         Notice::DriveNotConfirmed { drive, refusal } => {
             let reason = node::describe_refusal(refusal);

@@ -261,7 +261,7 @@ fn healthz_lists_each_problem_with_cause_and_remedy() {
     assert!(page.starts_with("HTTP/1.1 503"), "{page}");
     for want in [
         "/drive (0000000000000064) is not serving (rolled-back for ",
-        "s): the drive was rolled back or cloned",
+        "s): the drive was restored from an image or copied",
         "blockd-format --force",
         "/gone is not serving (failed for ",
         "s): cannot mount it: ",

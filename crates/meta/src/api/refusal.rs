@@ -90,7 +90,7 @@ pub enum AdminRefusal {
     DriveOnOtherNode { drive: DriveId, node: NodeId, name: String },
     /// The drive was removed, and must be reformatted before it is added again.
     DriveRemoved { drive: DriveId },
-    /// The drive was rolled back or cloned.
+    /// The drive was restored from an image or copied.
     RolledBackDrive { drive: DriveId },
     // Volumes.
     /// The volume cannot be deleted without force because a guest is attached.

@@ -34,7 +34,9 @@ impl AdminRefusal {
                 format!("Drive {drive} belongs to node {name}")
             }
             AdminRefusal::DriveRemoved { drive } => format!("Drive {drive} was removed from the cluster"),
-            AdminRefusal::RolledBackDrive { drive } => format!("Drive {drive} was rolled back or cloned"),
+            AdminRefusal::RolledBackDrive { drive } => {
+                format!("Drive {drive} was restored from an image or copied")
+            }
             AdminRefusal::NodeIdentityMismatch { name, known, address, .. } => {
                 format!("The process at {address} is not node {name}, which is registered at {known}")
             }

@@ -221,8 +221,8 @@ impl fmt::Display for EventKind {
             }
             EventKind::DriveRolledBack { drive, node, stale, last } => write!(
                 f,
-                "Drive {drive} on node {node} was rolled back or cloned: {stale} replicas marked \
-                 stale, {last} chunks have no other in-sync replica"
+                "Drive {drive} on node {node} was restored from an image or copied: {stale} replicas \
+                 marked stale, {last} chunks have no other in-sync replica"
             ),
             EventKind::DriveRetired { drive, retire: true } => write!(f, "Draining drive {drive}"),
             EventKind::DriveRetired { drive, retire: false } => {

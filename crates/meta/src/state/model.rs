@@ -106,8 +106,8 @@ pub struct Drive {
     /// IDs of the mounts that metad has confirmed, newest last. Older entries identify delayed messages from
     /// earlier mounts. Empty until the first mount is confirmed.
     pub mounts: Vec<MountId>,
-    /// The drive's own mount history lacked the last confirmed mount, so it was rolled back or cloned and its
-    /// replicas cannot be trusted. This is permanent.
+    /// The drive's own mount history lacked the last confirmed mount, so it was restored from an image or
+    /// copied and its replicas cannot be trusted. This is permanent.
     pub rolled_back: bool,
     /// When the drive itself was marked down. The state of its node is not reflected here.
     pub down: Option<u64>,

@@ -1,9 +1,10 @@
 //! One local drive: its store, its lifecycle, and the reports that metad needs about it.
 //!
 //! The store mounts the drive, and the node then sends the drive's mount history to metad. metad confirms the
-//! mount unless the history shows that the drive was rolled back or cloned. A drive serves once it is confirmed.
-//! It also serves before that if it was last mounted in the same boot, so that blockd can restart while metad is
-//! down. The store enforces this rule itself. See `docs/internals/consistency.md#the-drive`.
+//! mount unless the history shows that the drive was restored from an image or copied. A drive serves once it
+//! is confirmed. It also serves before that if it was last mounted in the same boot, so that blockd can
+//! restart while metad is down. The store enforces this rule itself. See
+//! `docs/internals/consistency.md#the-drive`.
 
 use super::DriveIndex;
 use crate::event::{DriveParams, Effect, Notice};
@@ -43,7 +44,7 @@ enum Confirmation {
         token: Option<u64>,
     },
     Confirmed,
-    /// The drive was rolled back or cloned, and must not serve.
+    /// The drive was restored from an image or copied, and must not serve.
     RolledBack,
 }
 

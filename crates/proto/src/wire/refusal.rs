@@ -51,7 +51,7 @@ refusals! {
     ResyncAborted = 12, "the resync attempt was aborted";
     /// The block has changed since it was found to be bad, so it needs no repair.
     BlockChanged = 13, "the block has changed since it was found to be bad";
-    /// metad has not confirmed this drive yet, or has found that it was rolled back or cloned.
+    /// metad has not confirmed this drive yet, or has found that it was restored from an image or copied.
     DriveNotConfirmed = 14, "metad has not confirmed this drive";
     /// Handshake: the peer belongs to another cluster.
     WrongCluster = 15, "the peer belongs to another cluster";

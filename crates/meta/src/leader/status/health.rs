@@ -180,7 +180,7 @@ impl Service {
                 Some((
                     Health::Err,
                     "DRIVE_ROLLED_BACK",
-                    "was rolled back or cloned".to_owned(),
+                    "was restored from an image or copied".to_owned(),
                     format!(
                         "the drive is not in use; run blockctl drive drain {id}, drive remove {id}, \
                          then drive add --force"

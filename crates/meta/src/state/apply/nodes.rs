@@ -311,8 +311,8 @@ impl MetaState {
     }
 
     /// Confirms a mount. The drive's mount history must contain the last confirmed mount; otherwise the drive
-    /// was rolled back or cloned. If its newest mount is already confirmed, the message is a duplicate and
-    /// gets the same response.
+    /// was restored from an image or copied. If its newest mount is already confirmed, the message is a
+    /// duplicate and gets the same response.
     fn apply_drive_mounted(&mut self, at: u64, op: &Op) -> MetaResponse {
         let Op::DriveMounted { node, drive: id, mounts, capacity, path, orphans, unknown } = op else {
             unreachable!("the caller matched the variant")
