@@ -12,6 +12,8 @@ use crate::token;
 use proto::control::{MetaRequest, MetaResponse};
 use proto::limits::HEARTBEAT_INTERVAL;
 use proto::{BranchId, Epoch, RequestId, Span, Time};
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use std::collections::BTreeMap;
 
 /// A request is sent again if it has had no response for this long.
@@ -43,7 +45,7 @@ pub(crate) struct MetadClient {
     outstanding: BTreeMap<u64, Purpose>,
     next_token: u64,
     /// The state of the generator for request ids.
-    rng: u64,
+    rng: SplitMix64,
     heartbeat_at: Time,
     /// The token of the latest heartbeat.
     last_heartbeat: Option<u64>,
@@ -57,7 +59,7 @@ impl MetadClient {
         MetadClient {
             outstanding: BTreeMap::new(),
             next_token: 1,
-            rng: seed,
+            rng: SplitMix64::seed_from_u64(seed),
             heartbeat_at: Time::ZERO,
             last_heartbeat: None,
             has_leader: false,
@@ -96,16 +98,7 @@ impl MetadClient {
 
     /// Generates a random id, by which metad recognizes the retries of a request.
     pub fn new_request_id(&mut self) -> RequestId {
-        RequestId(u128::from(self.next_random()) << 64 | u128::from(self.next_random()))
-    }
-
-    /// Advances the SplitMix64 generator.
-    fn next_random(&mut self) -> u64 {
-        self.rng = self.rng.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.rng;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        RequestId(u128::from(self.rng.next_u64()) << 64 | u128::from(self.rng.next_u64()))
     }
 
     /// Returns whether metad has a reachable leader, judging by the responses to heartbeats.

@@ -1,25 +1,25 @@
 //! The simulator's only source of randomness.
 
-/// A SplitMix64 generator: fast and reproducible, but not cryptographic.
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+
+/// A seeded generator. Ranges are derived here instead of with `rand`, whose results may change between
+/// versions and would invalidate the recorded seeds.
 #[derive(Clone, Debug)]
-pub struct Rng(u64);
+pub struct Rng(SplitMix64);
 
 impl Rng {
-    #[must_use]
     pub fn new(seed: u64) -> Rng {
-        let mut r = Rng(seed.wrapping_mul(0x2545_f491_4f6c_dd1d) ^ 0x9e37_79b9_7f4a_7c15);
+        // Spreads consecutive seeds over the state space, so that their sequences do not overlap.
+        let state = seed.wrapping_mul(0x2545_f491_4f6c_dd1d) ^ 0x9e37_79b9_7f4a_7c15;
+        let mut r = Rng(SplitMix64::seed_from_u64(state));
         r.next();
         r
     }
     pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.next_u64()
     }
     /// Derives an independent generator, so that one component's draws do not shift another's.
-    #[must_use]
     pub fn fork(&mut self) -> Rng {
         Rng::new(self.next())
     }
