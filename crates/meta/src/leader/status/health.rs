@@ -102,14 +102,14 @@ impl Service {
             totals.unavailable,
             Health::Err,
             "VOLUME_UNAVAILABLE",
-            format!("{} volumes have data with no reachable in-sync replica", totals.unavailable),
+            format!("{} with data that has no reachable in-sync replica", volumes(totals.unavailable)),
             "start the nodes that are down",
         );
         add(
             totals.waiting,
             Health::Err,
             "VOLUME_BELOW_MIN",
-            format!("{} volumes have fewer than min_in_sync replicas; writes are blocked", totals.waiting),
+            format!("{} with too few in-sync replicas; writes are blocked", volumes(totals.waiting)),
             "start the nodes that are down, or wait for resync",
         );
         let action = match (totals.left, totals.rate) {
@@ -124,7 +124,7 @@ impl Service {
             totals.degraded,
             Health::Warn,
             "VOLUME_DEGRADED",
-            format!("{} volumes are degraded", totals.degraded),
+            format!("{} degraded", volumes(totals.degraded)),
             &action,
         );
     }
@@ -244,17 +244,25 @@ fn frozen_checks(state: &MetaState, checks: &mut Vec<HealthCheck>) {
     };
     if !state.frozen.is_empty() {
         let unreported = state.unreported_drives().len();
-        let text = format!("{} volumes are frozen after a metadata restore", state.frozen.len());
+        let text = format!("{} frozen after a metadata restore", volumes(state.frozen.len()));
         let action = match unreported {
             0 => "see blockctl volume list and blockctl volume show".to_owned(),
-            n => format!("{n} drives have not reported their replicas: start their nodes"),
+            n => format!("start the nodes whose drives have not reported their replicas ({n} missing)"),
         };
         add(Health::Err, "VOLUME_FROZEN", text, action);
     }
     let unknown: BTreeSet<BranchId> =
         state.found.keys().map(|(b, _)| *b).filter(|b| !state.branches().contains_key(b)).collect();
     if !unknown.is_empty() {
-        let text = format!("Found {} volumes on drives that are missing from the metadata", unknown.len());
+        let text = format!("{} found on the drives but missing from the metadata", volumes(unknown.len()));
         add(Health::Warn, "VOLUME_FOUND", text, "see blockctl cluster orphans".to_owned());
+    }
+}
+
+/// Formats a count as "1 volume" or "2 volumes".
+fn volumes(count: impl ToString) -> String {
+    match count.to_string().as_str() {
+        "1" => "1 volume".to_owned(),
+        count => format!("{count} volumes"),
     }
 }
