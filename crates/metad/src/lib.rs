@@ -39,7 +39,7 @@ pub fn long_version() -> &'static str {
     let text = || {
         format!(
             "{VERSION}\ndatabase format: {}\ncommands: 1..={}\nprotocol: {}..={}",
-            raft::FORMAT,
+            raft::database::FORMAT,
             meta::command::COMMAND_FORMAT,
             proto::frame::PROTOCOL_VERSION_MIN,
             proto::frame::PROTOCOL_VERSION,

@@ -14,7 +14,6 @@ pub(crate) mod state_machine;
 mod suite;
 pub mod types;
 
-pub(crate) use encoding::FORMAT;
 pub(crate) use log_store::LogStore;
 
 use openraft::{Config, ConfigError, SnapshotPolicy};
