@@ -362,7 +362,7 @@ impl<C: StateMachine> Shard<C> {
 
     fn handle_message(&mut self, now: Time, message: ToShard) {
         match message {
-            ToShard::Meta { token, response } => self.deliver(now, Event::Meta { token, response: response }),
+            ToShard::Meta { token, response } => self.deliver(now, Event::Meta { token, response }),
             ToShard::Watch(update) => self.deliver(now, Event::Watch(update)),
             ToShard::Volumes { query, response } => {
                 self.exports.volumes_resolved(query, response);
@@ -396,7 +396,7 @@ impl<C: StateMachine> Shard<C> {
             size: drive.size,
             volatile_cache: drive.volatile_cache,
             path: drive.path.display().to_string(),
-            mount_id: mount_id,
+            mount_id,
             previously_failed: drive.failed,
             disk_sequence: drive.disk,
         };

@@ -108,8 +108,7 @@ impl Service {
             | MetaRequest::Flattened { .. }
             | MetaRequest::Shrunk { .. } => self.propose_for_node(token, None, session_command(request)),
             MetaRequest::Snapshot { volume, snapshot } => {
-                let response = state.find_snapshot(&volume, &snapshot);
-                self.respond_to_node(token, response);
+                self.respond_to_node(token, state.find_snapshot(&volume, &snapshot));
             }
             MetaRequest::Created { branch, epoch, placement, failed } => {
                 let replacements = self.replacements(state, branch, &failed);
@@ -117,9 +116,7 @@ impl Service {
                 self.propose_for_node(token, None, op);
             }
             MetaRequest::DriveMounted { node, drive, mounts, capacity, replicas, path } => {
-                let is_known = |r: &StoredReplica| state.was_placed(r) || state.is_member(drive, r);
-                let unknown = replicas.iter().filter(|r| !is_known(r)).count();
-                let unknown = u32::try_from(unknown).unwrap_or(u32::MAX);
+                let unknown = count_unknown(state, drive, &replicas);
                 let orphans = replicas.into_iter().filter(|r| state.is_orphan(drive, r)).collect();
                 let op = Op::DriveMounted { node, drive, mounts, capacity, path, orphans, unknown };
                 self.propose_for_node(token, None, op);
@@ -128,11 +125,8 @@ impl Service {
                 self.propose_for_node(token, None, Op::ReplicasDeleted { drive, replicas });
             }
             MetaRequest::Corruption { request, branch, corruption } => {
-                self.propose_for_node(
-                    token,
-                    Some(request),
-                    Op::CorruptionReported { branch, report: corruption },
-                );
+                let op = Op::CorruptionReported { branch, report: corruption };
+                self.propose_for_node(token, Some(request), op);
             }
             MetaRequest::Inventory { branches, .. } if !branches.iter().all(|b| b.geometry.is_valid()) => {
                 // A correct blockd never sends this. Reject it here, because a log entry cannot be taken
@@ -145,8 +139,7 @@ impl Service {
             }
             MetaRequest::Measured { node, measured } => self.measured(token, (from, node), &measured),
             MetaRequest::Volumes { name } => {
-                let response = MetaResponse::Volumes(summaries(state, name.as_deref()));
-                self.respond_to_node(token, response);
+                self.respond_to_node(token, MetaResponse::Volumes(summaries(state, name.as_deref())));
             }
         }
     }
@@ -625,4 +618,10 @@ fn summaries(state: &MetaState, name: Option<&str>) -> Vec<VolumeSummary> {
         Some(name) => state.volume_named(name).map(|(id, _)| summary(id)).into_iter().collect(),
         None => state.volumes().keys().map(|id| summary(*id)).collect(),
     }
+}
+
+/// Counts the replicas on `drive` that this cluster has never placed there.
+fn count_unknown(state: &MetaState, drive: DriveId, replicas: &[StoredReplica]) -> u32 {
+    let unknown = replicas.iter().filter(|r| !state.was_placed(r) && !state.is_member(drive, r));
+    u32::try_from(unknown.count()).unwrap_or(u32::MAX)
 }

@@ -530,6 +530,11 @@ fn check_step(op: &Op, before: &MetaState, after: &MetaState) {
             assert!(!by || row.guest().is_none(), "{branch}: shrunk while a guest is attached");
         }
     }
+    check_snapshots(op, before, after);
+}
+
+/// Checks that snapshots are created and deleted only by the operations that may do so.
+fn check_snapshots(op: &Op, before: &MetaState, after: &MetaState) {
     for (key, s) in after.snapshots() {
         let old = before.snapshots().get(key);
         assert!(old.is_none_or(|o| o.id == s.id), "{key:?}: a generation is used once");

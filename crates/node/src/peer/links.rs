@@ -62,6 +62,7 @@ pub(crate) struct ClosedLink {
 }
 
 /// The meaning of a message received on a link.
+#[expect(clippy::large_enum_variant, reason = "boxing a request would allocate for every I/O")]
 pub(crate) enum Incoming {
     /// A request on an incoming link.
     Request { source: Source, peer: NodeId, frame: RequestFrame },

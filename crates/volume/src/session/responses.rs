@@ -45,7 +45,8 @@ impl Session {
             Reply::BadBlocks { chunk, incarnation, blocks }
                 if let Some(drive) = cx.peers.find_drive(frame.drive) =>
             {
-                if self.repairs.reported(cx, drive, chunk, incarnation, &blocks) {
+                let has_new_work = self.repairs.reported(cx, drive, chunk, incarnation, &blocks);
+                if has_new_work {
                     self.start_repairs();
                 }
             }

@@ -89,7 +89,7 @@ fn respond_to_all(fleet: &mut Fleet) {
 /// Responds to all orders, and returns the result of the measurement with id `request`.
 fn finish(fleet: &mut Fleet, name: &str, request: u128) -> SpaceView {
     respond_to_all(fleet);
-    space(fleet, name, request).unwrap()
+    space(fleet, name, request).expect("the measurement succeeds")
 }
 
 /// Computes the expected totals directly from the state.
