@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::{BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -53,7 +54,8 @@ struct Header {
 
 /// Back up the cluster's metadata to a file.
 ///
-/// The cluster keeps running. The backup does not contain the data of volumes.
+/// The cluster keeps running. The backup does not contain the data of volumes. It does contain the join
+/// token, so only its owner can read the file.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("cluster backup monday.bak"))]
 pub struct Backup {
@@ -117,7 +119,10 @@ async fn download(path: &Path, parts: &mut tonic::Streaming<v1::BackupPart>) -> 
         applied: head.applied,
     };
     let line = serde_json::to_string(&header).expect("the header serializes") + "\n";
-    let mut out = BufWriter::new(File::create(path).map_err(io_error)?);
+    // The state includes the join token. The mode only applies to a new file, so remove any leftover first.
+    let _ = std::fs::remove_file(path);
+    let file = File::options().write(true).create_new(true).mode(0o600).open(path);
+    let mut out = BufWriter::new(file.map_err(io_error)?);
     out.write_all(line.as_bytes()).map_err(io_error)?;
     let (mut length, mut state_crc, mut file_crc) = (0_u64, 0, crc32c::crc32c(line.as_bytes()));
     loop {

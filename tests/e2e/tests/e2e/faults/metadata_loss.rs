@@ -5,6 +5,7 @@
 use crate::write_and_detach;
 use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Host, Json, eventually};
+use std::os::unix::fs::PermissionsExt;
 
 const METADS: &str = "m1 m2 m3";
 
@@ -73,6 +74,8 @@ fn restore_from_backup(cluster: Cluster, commands: u64) -> Result<()> {
     write_and_detach(&cluster, "n1", "unchanged", "unchanged.log")?;
     cluster.ctl("snapshot create changed@old")?;
     cluster.ctl("cluster backup metadata.backup")?;
+    let mode = cluster.path("metadata.backup").metadata()?.permissions().mode();
+    assert_eq!(mode & 0o777, 0o600, "the backup contains the join token");
 
     let busy_logs = age_backup(&cluster, commands)?;
     let mut guest = cluster.start_load("n1", "changed", "changed.log", "--span 16MiB")?;
