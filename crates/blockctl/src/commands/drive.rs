@@ -102,7 +102,7 @@ impl Command {
 pub struct Add {
     /// Block device or file to use as a drive.
     path: PathBuf,
-    /// Node of a development cluster to add the drive to, such as n3. Only used with `--dir`.
+    /// Node of a development cluster to add the drive to, such as n3. Requires `--dir`.
     #[arg(long)]
     node: Option<String>,
     /// Path of blockd's admin socket.
@@ -118,6 +118,11 @@ pub struct Add {
 
 impl Add {
     async fn run(self, context: &Context) -> Result<Output> {
+        // clap's `requires` does not see a global option that precedes the subcommand.
+        if self.node.is_some() && context.dir.is_none() {
+            let fix = "run the command on the node that has the drive, without --node";
+            return Err(CliError::usage("--node only applies to a development cluster (--dir)", fix));
+        }
         // blockd has a different working directory.
         let path =
             std::path::absolute(&self.path).map_err(|error| CliError::io(self.path.display(), &error))?;
