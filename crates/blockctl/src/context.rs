@@ -15,9 +15,9 @@ pub struct Context {
     /// Use the development cluster in this directory (see `blockctl dev up`).
     #[arg(long, global = true, conflicts_with = "endpoint")]
     pub dir: Option<PathBuf>,
-    /// Addresses of the cluster's metads, separated by commas. One is enough to find the leader.
+    /// Addresses of the cluster's metads, separated by commas. One is enough to find the leader
+    /// [default: the environment variable `BLOCKD_ENDPOINT`, or else 127.0.0.1:7400]
     #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
-    #[arg(default_value = "127.0.0.1:7400")]
     endpoint: Vec<String>,
     /// Output format.
     #[arg(long, global = true, value_enum, default_value_t)]
@@ -40,7 +40,12 @@ impl Context {
     pub fn endpoints(&self) -> Result<Vec<String>> {
         match self.dev_cluster()? {
             Some(cluster) => Ok(cluster.endpoints()?),
-            None => Ok(self.endpoint.clone()),
+            None if !self.endpoint.is_empty() => Ok(self.endpoint.clone()),
+            // With clap's `env`, the variable would count as `--endpoint` and conflict with `--dir`.
+            None => {
+                let variable = std::env::var("BLOCKD_ENDPOINT").ok().filter(|value| !value.is_empty());
+                Ok(variable.as_deref().unwrap_or("127.0.0.1:7400").split(',').map(String::from).collect())
+            }
         }
     }
 
