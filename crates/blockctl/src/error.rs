@@ -123,7 +123,10 @@ impl From<ControlError> for CliError {
             ControlError::Unreachable { endpoints, cause } => {
                 CliError::new(1900, exit::UNREACHABLE, format!("cannot reach a metad leader at {endpoints}"))
                     .cause(cause)
-                    .fix("start metad, or select the cluster with --endpoint HOST:PORT or --dir DIR")
+                    .fix(
+                        "check --endpoint or --dir; start the metads that are down, because a leader needs a \
+                         majority; for a new cluster, run blockctl cluster init",
+                    )
             }
             ControlError::OutcomeUnknown { cause } => {
                 CliError::new(1909, exit::UNKNOWN_OUTCOME, "the request timed out and its outcome is unknown")

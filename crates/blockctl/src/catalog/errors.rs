@@ -63,11 +63,13 @@ pub const ERRORS: &[Entry] = entries! {
     E1105 "Drive belongs to another node"
 
     /// The drive's mount history lacks the last mount that metad recorded. The drive may be missing
-    /// acknowledged writes, so its replicas are permanently stale. To reuse the drive:
+    /// acknowledged writes, so its replicas are permanently stale. To replace the drive:
     ///
-    /// 1. Run `blockctl drive drain DRIVE` and wait for the job to finish.
-    /// 2. Run `blockctl drive remove DRIVE`. The node then closes the drive.
-    /// 3. Reformat it with `blockctl drive add PATH --force=REASON`.
+    /// 1. Add another drive with `blockctl drive add PATH`, unless existing drives can take the replicas.
+    ///    With three nodes and three copies, only a drive on the same node can.
+    /// 2. Run `blockctl drive drain DRIVE` and wait for the job to finish.
+    /// 3. Run `blockctl drive remove DRIVE`. The node then closes the drive.
+    /// 4. To reuse the drive, reformat it with `blockctl drive add PATH --force=REASON`.
     E1106 "Drive was restored from an image or copied"
 
     /// A node ID belongs to the state directory (`state_dir`) that first registered it, and a process
@@ -281,7 +283,8 @@ pub const ERRORS: &[Entry] = entries! {
     E1702 "Parent must be adopted first"
 
     /// No metad could be reached, or none of them is the leader. Electing a leader requires a majority
-    /// of the metads, so start any that are down. Also check `--endpoint` or `--dir`. I/O on attached
+    /// of the metads, so start any that are down. New metads have no leader until you run
+    /// `blockctl cluster init`. Also check `--endpoint`, `BLOCKD_ENDPOINT` or `--dir`. I/O on attached
     /// volumes continues without a leader.
     E1900 "Cannot reach a metad leader"
 
@@ -384,7 +387,8 @@ pub const ERRORS: &[Entry] = entries! {
     /// and the error.
     E1930 "Operating system error"
 
-    /// The command received Ctrl-C or SIGTERM. A request that was already sent may still take effect.
+    /// The command received Ctrl-C or SIGTERM. If it had already requested a change, that change may
+    /// still take effect.
     E1931 "Command was interrupted"
 
     /// `blockctl load` could not connect to the export, or could not read or write its log. Check the
@@ -415,8 +419,9 @@ pub const ERRORS: &[Entry] = entries! {
     /// unchanged. Run the same command again to complete it, and do not write to the volume until then.
     E1945 "Import failed"
 
-    /// No drive could be read, a running blockd holds the drives, or they contain no such volume.
-    /// `blockd-salvage` prints the reason above this error. The drives were not modified.
+    /// No drive could be read, a running blockd holds the drives, they contain no such volume, or the
+    /// image file already exists. `blockd-salvage` prints the reason above this error. The drives were
+    /// not modified.
     E1946 "Salvage failed"
 
     /// A file or process of the development cluster could not be accessed. The message names it and

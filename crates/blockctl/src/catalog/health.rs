@@ -34,7 +34,8 @@ pub const HEALTH: &[Entry] = entries! {
     DRIVE_NEARLY_FULL "Drive is nearly full"
 
     /// The drive may be missing acknowledged writes. Its replicas are no longer read, and are rebuilt
-    /// on other drives. E1106 explains how to reuse the drive.
+    /// on other drives. Add a replacement with `blockctl drive add` unless other drives can take the
+    /// replicas, and then drain and remove this drive. E1106 lists the steps.
     DRIVE_ROLLED_BACK "Drive was restored from an image or copied"
 
     /// Usage is above `warn_percent` (default 80). Writes are not affected yet. Plan to free space or
@@ -45,8 +46,8 @@ pub const HEALTH: &[Entry] = entries! {
     /// count as able to take over from the leader.
     METAD_BEHIND "metad is lagging"
 
-    /// Start the metad. If it is permanently gone, add a replacement with `blockctl cluster join`, and
-    /// then remove it with `blockctl cluster leave`.
+    /// Start the metad. If it is permanently gone, remove it with `blockctl cluster leave`, and then add
+    /// a replacement with `blockctl cluster join`.
     METAD_DOWN "metad is not responding"
 
     /// With fewer than three metads, losing one leaves the cluster without a leader. Start metads on

@@ -132,8 +132,8 @@ fn block_on(handler: impl Future<Output = Result<Output>>) -> Result<Output> {
             _ = terminate.recv() => {}
         }
         Err(CliError::interrupted()
-            .cause("a request that was already sent may still take effect")
-            .fix("check whether the change took effect, and run the command again if it did not"))
+            .cause("if the command had already requested a change, that change may still take effect")
+            .fix("before repeating a command that changes something, check whether it took effect"))
     })
 }
 

@@ -11,7 +11,7 @@ use super::{CONTROL_TIMEOUT, Cluster, changed_ranges, interrupt, nbd_error, pars
 use crate::commands::volume::wait_for;
 use crate::context::Context;
 use crate::error::{CliError, INTERRUPTED, Result, exit};
-use crate::output::{Output, text_if};
+use crate::output::{Output, count, text_if};
 use crate::progress::Progress;
 use crate::values::SnapshotName;
 use api::v1;
@@ -174,7 +174,7 @@ impl Import<'_> {
             let cause = format!("it already has a different snapshot named {}", to.name);
             Err(self.mismatch(cause).fix(format!("blockctl snapshot rename {name}@{} NEW_NAME", to.name)))
         } else if let Some(quota) = quota.filter(|quota| snapshots.len() >= *quota as usize) {
-            let cause = format!("it has {} snapshots, and its quota is {quota}", snapshots.len());
+            let cause = format!("it has {}, and its quota is {quota}", count(snapshots.len(), "snapshot"));
             Err(self.mismatch(cause).fix(format!("blockctl volume quota {name} --snapshots {}", quota + 1)))
         } else {
             Ok(base_name)

@@ -3,6 +3,7 @@
 //! The message is a sentence that names the object. The cause and the remedy follow a `cause:` or `remedy:`
 //! label, so they start in lowercase. A remedy is a complete `blockctl` command where possible.
 
+use crate::api::counted;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use proto::text::{format_date, format_size};
 
@@ -21,7 +22,7 @@ impl AdminRefusal {
             AdminRefusal::Exists { noun, name } => format!("A {} named {name} already exists", noun.as_str()),
             AdminRefusal::OutcomeUnknown => "The outcome of the request is unknown".into(),
             AdminRefusal::HoldsReplicas { noun, name, replicas } => {
-                format!("Cannot remove {} {name}: it holds {replicas} replicas", noun.as_str())
+                format!("Cannot remove {} {name}: it holds {}", noun.as_str(), counted(replicas, "replica"))
             }
             AdminRefusal::NotDrained { noun, name } => {
                 format!("Cannot remove {} {name}: it is in use", noun.as_str())
@@ -85,11 +86,12 @@ impl AdminRefusal {
             AdminRefusal::JobFinished { name, state } => format!("Job {name} has already ended ({state})"),
             AdminRefusal::PolicyConflict { policy, name, needs, max } => {
                 format!(
-                    "Volume {name} has a quota of {max} snapshots, but needs {needs} with policy {policy}"
+                    "Volume {name} has a quota of {}, but needs {needs} with policy {policy}",
+                    counted(max, "snapshot")
                 )
             }
             AdminRefusal::QuotaFull { name, max, .. } => {
-                format!("Volume {name} has reached its quota of {max} snapshots")
+                format!("Volume {name} has reached its quota of {}", counted(max, "snapshot"))
             }
             AdminRefusal::PolicyInUse { name, .. } => format!("Policy {name} is attached to volumes"),
             AdminRefusal::PolicyNotAttached { policy, name } => {
@@ -227,7 +229,9 @@ impl AdminRefusal {
             AdminRefusal::QuotaFull { manual, reserved, .. } => {
                 format!("it has {manual} manual snapshots, and {reserved} are reserved for its policies")
             }
-            AdminRefusal::PolicyInUse { volumes, .. } => volumes.join(", "),
+            AdminRefusal::PolicyInUse { volumes, .. } => {
+                format!("the policy is still attached to {}", volumes.join(", "))
+            }
             AdminRefusal::PolicyNotAttached { .. } => "it was never attached, or has been detached".into(),
             AdminRefusal::BadPolicy { reason, .. } => reason.clone(),
             AdminRefusal::RestoreNameTaken { .. } => "another volume took the name after the deletion".into(),
@@ -311,7 +315,7 @@ impl AdminRefusal {
             }
             AdminRefusal::DriveRemoved { .. } => "reformat it: blockctl drive add --force=REASON".into(),
             AdminRefusal::RolledBackDrive { drive } => {
-                format!("blockctl drive drain {drive}, drive remove {drive}, then drive add --force=REASON")
+                format!("blockctl drive add PATH, drive drain {drive}, then drive remove {drive}")
             }
             AdminRefusal::NodeIdentityMismatch { node, .. } => format!(
                 "remove node_id = {} from its blockd.toml and join with a token, or restore its state_dir",

@@ -3,6 +3,7 @@
 //! The log is part of the replicated state and holds the newest [`EVENTS_MAX`] events. Events are stored as
 //! structured data and formatted when they are read.
 
+use crate::api::counted;
 use crate::state::MetaState;
 use crate::state::model::{DownCause, Fill};
 use crate::state::rows::Key;
@@ -221,8 +222,10 @@ impl fmt::Display for EventKind {
             }
             EventKind::DriveRolledBack { drive, node, stale, last } => write!(
                 f,
-                "Drive {drive} on node {node} was restored from an image or copied: {stale} replicas \
-                 marked stale, {last} chunks have no other in-sync replica"
+                "Drive {drive} on node {node} was restored from an image or copied: {} marked stale, \
+                 {} without another in-sync replica",
+                counted(stale, "replica"),
+                counted(last, "chunk")
             ),
             EventKind::DriveRetired { drive, retire: true } => write!(f, "Draining drive {drive}"),
             EventKind::DriveRetired { drive, retire: false } => {
@@ -278,8 +281,8 @@ impl fmt::Display for EventKind {
             }
             EventKind::BadBlocks { name, drive, found, repaired } => write!(
                 f,
-                "Volume {name}: {found} bad blocks found on drive {drive}, {repaired} repaired from \
-                 other replicas"
+                "Volume {name}: {} found on drive {drive}, {repaired} repaired from other replicas",
+                counted(found, "bad block")
             ),
             EventKind::BlocksLost { name, blocks, first } => write!(
                 f,
@@ -287,9 +290,12 @@ impl fmt::Display for EventKind {
                  {first}; reads fail until the blocks are overwritten"
             ),
             EventKind::Attached { name, node, epoch, kind, forced } => {
-                let kind = if *kind == SessionKind::Guest { "attached" } else { "in maintenance" };
+                let action = match kind {
+                    SessionKind::Guest => format!("Volume {name} is attached"),
+                    SessionKind::Maintenance => format!("Started a maintenance session for volume {name}"),
+                };
                 let forced = if *forced { ", forced" } else { "" };
-                write!(f, "Volume {name} is {kind} on node {node} (epoch {}{forced})", epoch.0)
+                write!(f, "{action} on node {node} (epoch {}{forced})", epoch.0)
             }
             EventKind::Detached { name, epoch, clean } => {
                 let how = if *clean { "cleanly" } else { "uncleanly" };
@@ -301,22 +307,24 @@ impl fmt::Display for EventKind {
             EventKind::Stale { name, drive, chunks, cause, .. } => {
                 write!(
                     f,
-                    "Volume {name}: {chunks} replicas on drive {drive} are stale: {}",
+                    "Volume {name}: {} on drive {drive} became stale: {}",
+                    counted(chunks, "replica"),
                     cause_text(*cause)
                 )
             }
             EventKind::InSync { name, drive, chunks, .. } => {
-                write!(f, "Volume {name}: {chunks} replicas on drive {drive} are in-sync")
+                write!(f, "Volume {name}: {} on drive {drive} became in-sync", counted(chunks, "replica"))
             }
             EventKind::PlacementRetried { name, failed, chunks } => {
                 write!(
                     f,
-                    "Volume {name}: relocated {chunks} new chunks to avoid {} failed drives",
-                    failed.len()
+                    "Volume {name}: relocated {} to avoid {}",
+                    counted(chunks, "new chunk"),
+                    counted(failed.len(), "failed drive")
                 )
             }
             EventKind::Replacing { name, chunks } => {
-                write!(f, "Volume {name}: placed new replicas for {chunks} chunks")
+                write!(f, "Volume {name}: placed new replicas for {}", counted(chunks, "chunk"))
             }
             EventKind::MetadataRestored { lineage } => {
                 write!(

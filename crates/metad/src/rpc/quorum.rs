@@ -34,8 +34,8 @@ impl Peer {
             Some(duration) => {
                 let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
                 let action = format!(
-                    "start it; if it is permanently lost, add a replacement with blockctl cluster join and \
-                     then run blockctl cluster leave --id {id}"
+                    "start it; if it is permanently lost, run blockctl cluster leave --id {id} and then \
+                     add a replacement with blockctl cluster join"
                 );
                 let text = format!("metad {id} at {address} is not responding");
                 ("METAD_DOWN", text, Some(wall_ms.saturating_sub(ms)), action)

@@ -32,8 +32,13 @@ impl Adopt {
         }
         let request =
             v1::AdoptVolumeRequest { branch, name: name.unwrap_or_default(), request_id: request_id() };
-        let id = context.control()?.call(request, Rpc::adopt_volume).await?.id;
-        Ok(Output::message("cluster.adopt/1", format!("Adopted {found} as volume v{id}")))
+        let control = context.control()?;
+        let id = control.call(request, Rpc::adopt_volume).await?.id;
+        // The volume is already adopted, so a failure to look up its name must not fail the command.
+        let list = control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await.unwrap_or_default();
+        let volume = list.volumes.into_iter().find(|volume| volume.id == id);
+        let name = volume.map_or_else(|| format!("v{id}"), |volume| volume.name);
+        Ok(Output::message("cluster.adopt/1", format!("Adopted {found} as volume {name}")))
     }
 }
 

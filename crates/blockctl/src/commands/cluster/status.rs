@@ -21,7 +21,11 @@ fn health_name(health: v1::Health) -> &'static str {
 fn to_text(status: &v1::ClusterStatus, metad: &v1::MetadInfo) -> String {
     // The first line is a summary that monitoring scripts can use alone.
     let mut summary = vec![health_name(status.health())];
-    summary.extend(status.checks.iter().map(|check| check.code.as_str()));
+    for check in &status.checks {
+        if !summary.contains(&check.code.as_str()) {
+            summary.push(&check.code);
+        }
+    }
     let mut text = summary.join(" ") + "\n";
     for check in &status.checks {
         let action = text_if(!check.action.is_empty(), format!("; {}", check.action));

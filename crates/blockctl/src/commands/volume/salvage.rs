@@ -53,11 +53,17 @@ impl Salvage {
         command.args(self.generation.map(|generation| format!("--generation={generation}")));
         command.args(self.size.map(|size| format!("--size={size}")));
         command.arg("--").args(&self.volume).args(&self.file).stdin(Stdio::null()).stderr(Stdio::inherit());
+        let fix = match self.file.as_ref().is_some_and(|file| file.exists()) {
+            true => "choose an image file that does not exist yet",
+            false => {
+                "correct the problem in that message; if a drive is in use, stop the blockd that uses it"
+            }
+        };
         let result = command.output().map_err(|error| CliError::io("blockd-salvage", &error))?;
         let Ok(report @ Value::Object(_)) = serde_json::from_slice(&result.stdout) else {
             return Err(CliError::new(1946, exit::FAILURE, "nothing was salvaged")
                 .cause("see the message from blockd-salvage above")
-                .fix("stop any blockd that uses the drives, and give all available drives"));
+                .fix(fix));
         };
         let text = match report["volumes"].as_array() {
             Some(volumes) => format_listing(volumes),

@@ -8,6 +8,7 @@ use api::v1;
 use client::control::{Control, Rpc};
 use proto::text::format_size;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 /// The number of snapshot names in the text output.
 const SNAPSHOTS_SHOWN: usize = 8;
@@ -26,7 +27,10 @@ impl List {
         if self.trash {
             return trash::list_trash(context).await;
         }
-        let volumes = context.control()?.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
+        let control = context.control()?;
+        let mut volumes = control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
+        volumes.sort_by(|a, b| a.name.cmp(&b.name));
+        let names = NodeNames::fetch(&control).await?;
         let (mut rows, mut json) = (Vec::new(), Vec::new());
         for volume in volumes {
             let node = (volume.attached_node != 0).then(|| format!("n{}", volume.attached_node));
@@ -36,7 +40,8 @@ impl List {
                 "attached": node,
             }));
             let (size, copies) = (format_size(volume.size), volume.copies.to_string());
-            rows.push([volume.name, size, copies, volume.state, node.unwrap_or_default()]);
+            let attached = text_if(node.is_some(), names.get(volume.attached_node));
+            rows.push([volume.name, size, copies, volume.state, attached]);
         }
         let text = table(&["NAME", "SIZE", "COPIES", "STATE", "ATTACHED"], rows);
         Ok(Output::new("volume.list/1", json!({"volumes": json}), text))
@@ -57,9 +62,27 @@ pub struct Show {
 impl Show {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let request = v1::ShowVolumeRequest { name: self.volume, first_chunk: 0, chunk_limit: self.chunks };
-        let detail = context.control()?.call(request, Rpc::show_volume).await?;
+        let control = context.control()?;
+        let detail = control.call(request, Rpc::show_volume).await?;
+        let names = NodeNames::fetch(&control).await?;
         let volume = detail.volume.unwrap_or_default();
-        Ok(Output::new("volume.show/1", to_json(&volume, &detail.chunks), to_text(&volume)))
+        Ok(Output::new("volume.show/1", to_json(&volume, &detail.chunks), to_text(&volume, &names)))
+    }
+}
+
+/// The names of the cluster's nodes, by node ID.
+#[derive(Default)]
+struct NodeNames(BTreeMap<u32, String>);
+
+impl NodeNames {
+    async fn fetch(control: &Control) -> Result<NodeNames> {
+        let nodes = control.call(v1::ListNodesRequest {}, Rpc::list_nodes).await?.nodes;
+        Ok(NodeNames(nodes.into_iter().map(|node| (node.id, node.name)).collect()))
+    }
+
+    /// Returns the node's name, or its ID if the node is unknown.
+    fn get(&self, node: u32) -> String {
+        self.0.get(&node).cloned().unwrap_or_else(|| format!("n{node}"))
     }
 }
 
@@ -85,8 +108,10 @@ fn session_kind(session: &v1::Session) -> &'static str {
 
 fn session_text(session: &v1::Session) -> String {
     let down = text_if(!session.node_up, ", node is down");
-    let (node, epoch, state) = (&session.node_name, session.epoch, session_state(session));
-    format!("on {node}{}, epoch {epoch}, state {state}{down}", lasting(Some(session.since_ms)))
+    let is_reported = session.state() != v1::SessionState::Unspecified;
+    let state = text_if(is_reported, format!(", state {}", session_state(session)));
+    let (node, epoch) = (&session.node_name, session.epoch);
+    format!("on {node}{}, epoch {epoch}{state}{down}", lasting(Some(session.since_ms)))
 }
 
 /// Estimates the seconds until the resync is complete. Returns `None` if it is making no progress.
@@ -102,26 +127,37 @@ pub fn resync_text(volume: &v1::Volume) -> Option<String> {
     Some(format!("{remaining} remaining, {copied} copied, {rate}/s{}", eta.unwrap_or_default()))
 }
 
-/// Describes the replicas on one drive that are not in sync.
+/// Describes the replicas on one drive that are not in sync, or the reason why a volume is frozen. In the
+/// second case, the fault has no chunks and may have no drive.
 pub fn fault_text(fault: &v1::Fault) -> String {
-    let (chunks, drive, since) =
-        (count(fault.chunks, "chunk"), drive_id(fault.drive), lasting(fault.since_ms));
-    format!("{chunks} on {} drive {drive}: {}{since}; {}", fault.node_name, fault.reason, fault.action)
+    let chunks = text_if(fault.chunks > 0, format!("{} on ", count(fault.chunks, "chunk")));
+    let location = format!("{chunks}{} drive {}: ", fault.node_name, drive_id(fault.drive));
+    let (location, since) = (text_if(fault.drive != 0, location), lasting(fault.since_ms));
+    format!("{location}{}{since}; {}", fault.reason, fault.action)
 }
 
-fn to_text(volume: &v1::Volume) -> String {
+fn to_text(volume: &v1::Volume, names: &NodeNames) -> String {
     let v1::Volume {
         unhealthy_chunks: unhealthy, chunks, lowest_in_sync: lowest, copies, min_in_sync, ..
     } = *volume;
-    let health =
-        format!("{unhealthy} of {chunks} chunks; the worst has {lowest} of {copies} replicas in sync");
+    let health = format!(
+        "{unhealthy} of {}; the worst has {lowest} of {} in sync",
+        count(chunks, "chunk"),
+        count(copies, "replica")
+    );
     let writes = if volume.wait_when_degraded { "block" } else { "fail" };
     let write_through = text_if(volume.write_through, ", write-through");
     let session =
         |kind| volume.session.as_ref().filter(|session| session_kind(session) == kind).map(session_text);
     let placement = volume.shares.iter().map(|share| {
-        format!("{} on n{} drive {}", count(share.chunks, "chunk"), share.node, drive_id(share.drive))
+        format!(
+            "{} on {} drive {}",
+            count(share.chunks, "chunk"),
+            names.get(share.node),
+            drive_id(share.drive)
+        )
     });
+    let blocked = volume.session.as_ref().map_or("", |session| &session.wait_reason);
     let older = volume.snapshots.len().saturating_sub(SNAPSHOTS_SHOWN);
     let quota = volume.snapshot_quota.map(|limit| quota_text(limit, volume.quota_manual_only));
     details(&[
@@ -146,7 +182,7 @@ fn to_text(volume: &v1::Volume) -> String {
         ("Maintenance", session("maintenance").unwrap_or_default()),
         (
             "I/O blocked",
-            volume.session.as_ref().map(|session| session.wait_reason.clone()).unwrap_or_default(),
+            text_if(!blocked.is_empty(), format!("{blocked} (see docs/guides/troubleshooting.md)")),
         ),
         ("Resync", resync_text(volume).unwrap_or_default()),
         ("Placement", placement.collect::<Vec<_>>().join("\n")),
@@ -222,11 +258,13 @@ mod tests {
     fn a_degraded_volume_shows_the_cause_and_the_remaining_time() {
         let fault = v1::Fault {
             node_name: "n3".into(),
+            drive: 0xd1,
             chunks: 2,
             reason: "the connection was lost".into(),
             action: "resync".into(),
             ..Default::default()
         };
+        assert_eq!(fault_text(&v1::Fault { drive: 0, ..fault.clone() }), "the connection was lost; resync");
         let volume = v1::Volume {
             state: "degraded".into(),
             chunks: 4,
@@ -237,12 +275,12 @@ mod tests {
             resync: Some(v1::ResyncProgress { left_bytes: 100 << 20, moved_bytes: 5, rate: 10 << 20 }),
             ..Default::default()
         };
-        let (text, json) = (to_text(&volume), to_json(&volume, &[]));
+        let (text, json) = (to_text(&volume, &NodeNames::default()), to_json(&volume, &[]));
         assert!(
             text.contains("degraded\nUnhealthy:  2 of 4 chunks; the worst has 2 of 3 replicas"),
             "{text}"
         );
-        assert!(text.contains("2 chunks on n3 drive 0000000000000000: the connection was lost; resync"));
+        assert!(text.contains("2 chunks on n3 drive 00000000000000d1: the connection was lost; resync"));
         assert!(text.contains("10s left"));
         assert_eq!(json["resync"]["left_seconds"], 10);
         assert_eq!(json["state"], "degraded");

@@ -3,7 +3,7 @@
 use super::show::{fault_text, fetch, resync_text};
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
-use crate::output::Output;
+use crate::output::{Output, count};
 use crate::progress::Progress;
 use crate::values;
 use api::v1;
@@ -79,5 +79,5 @@ pub async fn wait_for(control: &Control, name: &str, state: &str, timeout: Durat
 fn status_line(volume: &v1::Volume) -> String {
     let v1::Volume { name, state, unhealthy_chunks: unhealthy, chunks, .. } = volume;
     let resync = resync_text(volume).map(|resync| format!(", resync: {resync}")).unwrap_or_default();
-    format!("{name} is {state}, {unhealthy} of {chunks} chunks unhealthy{resync}")
+    format!("{name} is {state}, {unhealthy} of {} unhealthy{resync}", count(chunks, "chunk"))
 }

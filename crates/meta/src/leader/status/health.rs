@@ -3,6 +3,7 @@
 //!
 //! The health of the metad group itself is known only to the I/O layer, which adds its own checks.
 
+use crate::api::counted;
 use crate::api::refusal::AdminRefusal;
 use crate::api::view::{ClusterView, Health, HealthCheck, total};
 use crate::leader::planner::DriveConditions;
@@ -18,6 +19,8 @@ use std::collections::BTreeSet;
 #[derive(Default)]
 struct Totals {
     degraded: u32,
+    /// The degraded branches that `blockctl volume list` shows, which excludes the trash and hidden branches.
+    degraded_listed: u32,
     /// Branches that are readable but have a chunk below `min_in_sync`.
     waiting: u32,
     unavailable: u32,
@@ -58,7 +61,7 @@ impl Service {
             drives: count(state.drives().len()),
             drives_up: count(state.drives().keys().filter(|d| !state.drive_down(**d)).count()),
             volumes: count(state.volumes().len()),
-            volumes_unhealthy: totals.degraded,
+            volumes_unhealthy: totals.degraded_listed,
             capacity: total(space.iter().map(|s| s.0)),
             used: total(space.iter().map(|s| s.1)),
             provisioned: total(state.branches().values().map(|b| b.geometry.size)),
@@ -74,9 +77,11 @@ impl Service {
         let down: BTreeSet<DriveId> =
             state.drives().keys().filter(|d| state.drive_down(**d)).copied().collect();
         totals.room = self.capacity_without(state, conditions, &down, &possibly_degraded);
+        let listed: BTreeSet<BranchId> = state.volumes().values().map(|volume| volume.branch).collect();
         for branch in possibly_degraded {
             let survey = state.survey(branch);
             totals.degraded += u32::from(survey.degraded > 0);
+            totals.degraded_listed += u32::from(survey.degraded > 0 && listed.contains(&branch));
             totals.unavailable += u32::from(survey.unavailable > 0);
             totals.waiting += u32::from(survey.below_min > 0 && survey.unavailable == 0);
             totals.fragile |= survey.fragile > 0;
@@ -102,14 +107,20 @@ impl Service {
             totals.unavailable,
             Health::Err,
             "VOLUME_UNAVAILABLE",
-            format!("{} with data that has no reachable in-sync replica", volumes(totals.unavailable)),
+            format!(
+                "{} with data that has no reachable in-sync replica",
+                counted(totals.unavailable, "volume")
+            ),
             "start the nodes that are down",
         );
         add(
             totals.waiting,
             Health::Err,
             "VOLUME_BELOW_MIN",
-            format!("{} with too few in-sync replicas; writes are blocked", volumes(totals.waiting)),
+            format!(
+                "{} with too few in-sync replicas; writes are blocked",
+                counted(totals.waiting, "volume")
+            ),
             "start the nodes that are down, or wait for resync",
         );
         let action = match (totals.left, totals.rate) {
@@ -120,11 +131,15 @@ impl Service {
             (left, 0) => format!("resync: {} left", format_size(left)),
             (left, rate) => format!("resync: {} left, {} s", format_size(left), left.div_ceil(rate)),
         };
+        let unlisted = match totals.degraded - totals.degraded_listed {
+            0 => String::new(),
+            n => format!(", including {n} in the trash or hidden"),
+        };
         add(
             totals.degraded,
             Health::Warn,
             "VOLUME_DEGRADED",
-            format!("{} degraded", volumes(totals.degraded)),
+            format!("{} degraded{unlisted}", counted(totals.degraded, "volume")),
             &action,
         );
     }
@@ -182,8 +197,8 @@ impl Service {
                     "DRIVE_ROLLED_BACK",
                     "was restored from an image or copied".to_owned(),
                     format!(
-                        "the drive is not in use; run blockctl drive drain {id}, drive remove {id}, \
-                         then drive add --force"
+                        "the drive is not in use; add a replacement with blockctl drive add, then run \
+                         drive drain {id} and drive remove {id}"
                     ),
                 ))
             } else if drive.down.is_some() {
@@ -244,7 +259,7 @@ fn frozen_checks(state: &MetaState, checks: &mut Vec<HealthCheck>) {
     };
     if !state.frozen.is_empty() {
         let unreported = state.unreported_drives().len();
-        let text = format!("{} frozen after a metadata restore", volumes(state.frozen.len()));
+        let text = format!("{} frozen after a metadata restore", counted(state.frozen.len(), "volume"));
         let action = match unreported {
             0 => "see blockctl volume list and blockctl volume show".to_owned(),
             n => format!("start the nodes whose drives have not reported their replicas ({n} missing)"),
@@ -254,15 +269,8 @@ fn frozen_checks(state: &MetaState, checks: &mut Vec<HealthCheck>) {
     let unknown: BTreeSet<BranchId> =
         state.found.keys().map(|(b, _)| *b).filter(|b| !state.branches().contains_key(b)).collect();
     if !unknown.is_empty() {
-        let text = format!("{} found on the drives but missing from the metadata", volumes(unknown.len()));
+        let text =
+            format!("{} found on the drives but missing from the metadata", counted(unknown.len(), "volume"));
         add(Health::Warn, "VOLUME_FOUND", text, "see blockctl cluster orphans".to_owned());
-    }
-}
-
-/// Formats a count as "1 volume" or "2 volumes".
-fn volumes(count: impl ToString) -> String {
-    match count.to_string().as_str() {
-        "1" => "1 volume".to_owned(),
-        count => format!("{count} volumes"),
     }
 }

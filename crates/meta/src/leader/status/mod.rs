@@ -385,9 +385,12 @@ fn frozen_faults(state: &MetaState, branch: BranchId) -> Vec<FaultView> {
             };
             drives.into_iter().map(one).collect()
         }
-        _ => {
-            let action = "see blockctl cluster orphans, or delete the volume".to_owned();
-            vec![fault(DriveId(0), state.frozen_reason(branch), action)]
+        blocker => {
+            let action = match blocker {
+                Some(Blocker::RolledBack) => "see blockctl cluster orphans and blockctl cluster adopt",
+                _ => "start any nodes that are down, and see blockctl cluster orphans",
+            };
+            vec![fault(DriveId(0), state.frozen_reason(branch), action.to_owned())]
         }
     }
 }
