@@ -46,7 +46,9 @@ impl Default for Config {
             insecure_network: false,
             heartbeat_ms: 200,
             election_ms: 600,
-            log: "info,openraft=warn".into(),
+            // openraft logs every failed retry as an error, so only its storage errors are enabled. metad
+            // itself reports unreachable members and the error that stops Raft.
+            log: "info,openraft=off,openraft::storage=error,openraft::core::sm=error".into(),
             log_format: LogFormat::Logfmt,
         }
     }

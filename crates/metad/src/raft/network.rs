@@ -193,6 +193,7 @@ impl Peer {
     where
         E: DeserializeOwned,
     {
+        let result = result.inspect_err(|status| self.responsiveness.record_error(self.to, status.message()));
         let bytes = result.map_err(|s| match s.code() {
             Code::FailedPrecondition | Code::InvalidArgument => CallError::Refused(self.to, Box::new(s)),
             _ => {
@@ -227,9 +228,11 @@ impl RaftNetwork<Types> for Peer {
         option: RPCOption,
     ) -> RpcResult<VoteResponse<MetadId>> {
         let call = self.call(encode(&rpc), option.hard_ttl());
+        self.responsiveness.record_request(self.to, Instant::now());
         let result = self.client()?.vote(call).await;
-        self.decode_response::<_, RaftError<MetadId>>(result)?
-            .map_err(|e| RPCError::RemoteError(RemoteError::new(self.to, e)))
+        let response = self.decode_response::<_, RaftError<MetadId>>(result)?;
+        self.responsiveness.record_response(self.to);
+        response.map_err(|e| RPCError::RemoteError(RemoteError::new(self.to, e)))
     }
 
     async fn full_snapshot(

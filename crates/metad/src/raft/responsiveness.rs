@@ -1,4 +1,4 @@
-//! Tracks how long each peer has been unresponsive, for health checks on the leader.
+//! Tracks how long each peer has been unresponsive, for health checks on the leader and for the log.
 //!
 //! openraft reports only the log position of each peer, which does not reveal a peer that died while the
 //! cluster was idle. The leader sends heartbeats to every peer, so the transport records here which of them
@@ -12,12 +12,18 @@ use std::time::{Duration, Instant};
 /// Requests further apart than this belong to different periods of leadership, so the earlier ones are
 /// disregarded.
 const LEADERSHIP_GAP: Duration = Duration::from_secs(5);
+/// A peer that has not responded for this long is logged as unreachable.
+const LOG_AFTER: Duration = Duration::from_secs(2);
 
 /// Send times of the first and the latest request since a peer's last response.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct Unanswered {
     first: Instant,
     last: Instant,
+    /// The latest error. A request that times out leaves none.
+    error: Option<String>,
+    /// Whether this outage has been logged.
+    logged: bool,
 }
 
 /// The unanswered requests by peer. The transport and the health checks share it through clones.
@@ -34,16 +40,29 @@ impl Responsiveness {
     /// Records that a request is being sent to `peer`.
     pub fn record_request(&self, peer: MetadId, now: Instant) {
         let mut peers = self.peers();
-        let unanswered = peers.entry(peer).or_insert(Unanswered { first: now, last: now });
+        let unanswered =
+            peers.entry(peer).or_insert(Unanswered { first: now, last: now, error: None, logged: false });
         if now.saturating_duration_since(unanswered.last) > LEADERSHIP_GAP {
             unanswered.first = now;
         }
         unanswered.last = now;
+        if !unanswered.logged && now.saturating_duration_since(unanswered.first) >= LOG_AFTER {
+            unanswered.logged = true;
+            let cause = unanswered.error.as_deref().unwrap_or("timed out");
+            tracing::warn!(metad = peer, cause, "metad member is unreachable");
+        }
+    }
+
+    /// Records why the latest request to `peer` failed.
+    pub fn record_error(&self, peer: MetadId, error: &str) {
+        self.peers().entry(peer).and_modify(|unanswered| unanswered.error = Some(error.into()));
     }
 
     /// Records a response from `peer`.
     pub fn record_response(&self, peer: MetadId) {
-        self.peers().remove(&peer);
+        if self.peers().remove(&peer).is_some_and(|unanswered| unanswered.logged) {
+            tracing::info!(metad = peer, "metad member is reachable again");
+        }
     }
 
     /// Returns the peers that have been unresponsive for at least `limit`, with the duration for each.
