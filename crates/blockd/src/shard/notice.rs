@@ -1,23 +1,25 @@
 //! Writes the state machine's notices to the log.
 
 use node::event::Notice;
-use proto::BranchId;
+use proto::control::ChangeCause;
+use proto::{BranchId, DriveId};
 use store::event::Notice as StoreNotice;
+use tracing::field::display;
 use tracing::{error, info, warn};
-use volume::event::Notice as VolumeNotice;
+use volume::event::{CloseReason, Notice as VolumeNotice};
 
 /// Logs one notice at a level that matches its severity.
 pub fn log(notice: &Notice) {
     match notice {
-        Notice::Store { drive, notice } => log_store(&or_empty(drive.as_ref()), notice),
+        Notice::Store { drive, notice } => log_store(*drive, notice),
         Notice::Volume { branch, name, notice } => log_volume(name, *branch, notice),
         Notice::LinkUp { node } => info!(peer = %node, "link up"),
         Notice::LinkDown { node } => warn!(peer = %node, "link down"),
         Notice::HandshakeRefused { node, refusal } => {
-            warn!(peer = or_empty(node.as_ref()), reason = %refusal, "handshake refused");
+            warn!(peer = node.map(display), reason = %refusal, "handshake refused");
         }
         Notice::BadFrame { node, error } => {
-            warn!(peer = or_empty(node.as_ref()), %error, "invalid frame from a peer; connection closed");
+            warn!(peer = node.map(display), %error, "invalid frame from a peer; connection closed");
         }
         Notice::DriveRolledBack { drive } => {
             error!(%drive, "drive was restored from an image or copied and will not serve")
@@ -26,12 +28,20 @@ pub fn log(notice: &Notice) {
             let reason = node::describe_refusal(refusal);
             warn!(%drive, reason, "metad refused to confirm the drive; retrying");
         }
-        Notice::Verified { request, state } => info!(%request, ?state, "volume verification finished"),
-        Notice::SessionClosed { branch, reason } => info!(%branch, ?reason, "session closed"),
+        Notice::Verified { request, state } => {
+            let (branch, verified_bytes) = (state.branch, state.verified_bytes);
+            let (mismatches, error) = (state.mismatch_offsets.len(), state.error.as_ref().map(display));
+            info!(%request, %branch, verified_bytes, mismatches, error, "volume verification finished");
+        }
+        Notice::SessionClosed { branch, reason } => {
+            info!(%branch, reason = close_code(*reason), "session closed")
+        }
     }
 }
 
-fn log_store(drive: &str, notice: &StoreNotice) {
+/// Logs a store's notice. The field `drive` is omitted during the mount, when the id is not known yet.
+fn log_store(drive: Option<DriveId>, notice: &StoreNotice) {
+    let drive = drive.map(display);
     match notice {
         StoreNotice::BadBlock { branch, chunk, block } => warn!(drive, %branch, %chunk, block, "bad block"),
         StoreNotice::BadPage { records, page } => {
@@ -39,27 +49,60 @@ fn log_store(drive: &str, notice: &StoreNotice) {
             warn!(drive, zone, page, "corrupt metadata page; rewriting it");
         }
         StoreNotice::SpaceLow { free_extents } => warn!(drive, free_extents, "drive is low on space"),
-        other => info!(drive, event = ?other, "drive event"),
+        StoreNotice::Repaired { branch, chunk, block } => {
+            info!(drive, %branch, %chunk, block, "block rewritten")
+        }
+        StoreNotice::JournalFull => info!(drive, "journal is full; writes wait for a checkpoint"),
+        StoreNotice::Recovered { batches, dropped, bytes } => {
+            info!(drive, batches, bytes, discarded_writes = dropped, "journal replayed");
+        }
     }
 }
 
 fn log_volume(volume: &str, branch: BranchId, notice: &VolumeNotice) {
     match notice {
         VolumeNotice::Dropping { drive, chunks, cause } => {
-            warn!(volume, %branch, %drive, chunks, ?cause, "marking replicas stale");
+            warn!(volume, %branch, %drive, chunks, cause = cause_code(*cause), "marking replicas stale");
         }
-        VolumeNotice::Waiting { reason } => warn!(volume, %branch, ?reason, "I/O is blocked"),
+        VolumeNotice::Waiting { reason } => warn!(volume, %branch, reason = reason.code(), "I/O is blocked"),
+        VolumeNotice::WaitEnded { reason } => info!(volume, %branch, reason = reason.code(), "wait ended"),
         VolumeNotice::BadOnAllReplicas { chunk, block } => {
             error!(volume, %branch, %chunk, block, "block is corrupt on every replica");
         }
         VolumeNotice::WritesPaused { generation, span } => {
             info!(volume, %branch, %generation, duration_us = span.0 / 1000, "writes paused for a snapshot");
         }
-        other => info!(volume, %branch, event = ?other, "volume event"),
+        VolumeNotice::ResyncStarted { chunk, target } => {
+            info!(volume, %branch, %chunk, drive = %target, "resync started");
+        }
+        VolumeNotice::Promoted { chunk, target, bytes_moved } => {
+            info!(volume, %branch, %chunk, drive = %target, bytes_moved, "replica is in sync");
+        }
+        VolumeNotice::Repaired { chunk, block, drive } => {
+            info!(volume, %branch, %chunk, block, %drive, "corrupt block repaired from another replica");
+        }
+        VolumeNotice::Reconciled { extents } => info!(volume, %branch, extents, "replicas reconciled"),
     }
 }
 
-/// Formats an id that may not be known yet.
-fn or_empty(id: Option<&impl ToString>) -> String {
-    id.map(ToString::to_string).unwrap_or_default()
+fn close_code(reason: CloseReason) -> &'static str {
+    match reason {
+        CloseReason::Clean => "clean",
+        CloseReason::Fenced => "superseded-by-newer-session",
+        CloseReason::Aborted => "aborted",
+        CloseReason::PossibleDataLoss => "possible-data-loss",
+    }
+}
+
+fn cause_code(cause: ChangeCause) -> &'static str {
+    match cause {
+        ChangeCause::Disconnected => "disconnected",
+        ChangeCause::Timeout => "timeout",
+        ChangeCause::Reported => "reported-error",
+        ChangeCause::InDoubt => "in-doubt",
+        ChangeCause::TooSlow => "too-slow",
+        ChangeCause::Promoted(_) => "promoted",
+        ChangeCause::Removed => "removed",
+        ChangeCause::Withdrawn => "withdrawn",
+    }
 }
