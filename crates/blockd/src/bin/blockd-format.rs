@@ -55,7 +55,7 @@ fn run() -> anyhow::Result<ExitCode> {
     let report = serde_json::json!({
         "schema": "drive.format/1",
         "path": arguments.path.display().to_string(),
-        "drive": formatted.drive.0,
+        "drive": formatted.drive.to_string(),
         "size": formatted.size,
         "journal": formatted.journal,
         "extents": formatted.extents,

@@ -6,6 +6,7 @@ use super::member::ClusterSnapshot;
 use crate::export::latency::{BOUNDS, Kind, Latencies};
 use daemon::metrics::Value::{Counter, Gauge};
 use daemon::metrics::{Labels, Page, Value};
+use proto::DriveId;
 use proto::control::SessionStatus;
 use std::time::Duration;
 
@@ -42,7 +43,7 @@ fn add_latencies(page: &mut Page, latencies: &Latencies) {
 }
 
 fn add_drives(page: &mut Page, drives: &[DriveReport], snapshot: &ClusterSnapshot) {
-    let labels = |path: &str, id: u64| vec![("path", path.to_owned()), ("drive", id.to_string())];
+    let labels = |path: &str, id: u64| vec![("path", path.to_owned()), ("drive", DriveId(id).to_string())];
     let mut add = |name, help, value: fn(&DriveReport) -> Value| {
         page.add_family(name, help, drives.iter().map(|d| (labels(&d.path, d.drive), value(d))));
     };
@@ -154,7 +155,7 @@ mod tests {
         status.latencies.record(Kind::Read, proto::Span::micros(70));
         status.latencies.record(Kind::Read, proto::Span::secs(40));
         let heartbeat = proto::control::DriveStatus {
-            drive: proto::DriveId(7),
+            drive: DriveId(7),
             failed: false,
             serving: true,
             capacity: 10,
@@ -180,12 +181,12 @@ mod tests {
     fn every_sample_has_a_type_and_labels_are_escaped() {
         let page = full_page();
         for want in [
-            "blockd_drive_serving{path=\"/dev/a\\\"b\",drive=\"7\"} 1\n",
-            "blockd_drive_serving{path=\"/dev/c\",drive=\"7\"} 0\n",
-            "blockd_drive_journal_bytes{path=\"/dev/c\",drive=\"7\"} 9\n",
-            "blockd_drive_journal_used_bytes{path=\"/dev/c\",drive=\"7\"} 3\n",
-            "blockd_drive_bad_blocks{path=\"/dev/c\",drive=\"7\"} 4\n",
-            "blockd_drive_bad_blocks_repaired_total{path=\"/dev/c\",drive=\"7\"} 2\n",
+            "blockd_drive_serving{path=\"/dev/a\\\"b\",drive=\"0000000000000007\"} 1\n",
+            "blockd_drive_serving{path=\"/dev/c\",drive=\"0000000000000007\"} 0\n",
+            "blockd_drive_journal_bytes{path=\"/dev/c\",drive=\"0000000000000007\"} 9\n",
+            "blockd_drive_journal_used_bytes{path=\"/dev/c\",drive=\"0000000000000007\"} 3\n",
+            "blockd_drive_bad_blocks{path=\"/dev/c\",drive=\"0000000000000007\"} 4\n",
+            "blockd_drive_bad_blocks_repaired_total{path=\"/dev/c\",drive=\"0000000000000007\"} 2\n",
             "blockd_export_connections{volume=\"v1\"} 2\n",
             "blockd_session_waiting{branch=\"3\",volume=\"v1\",reason=\"lease\"} 1\n",
             "blockd_session_waiting{branch=\"\",volume=\"v2\",reason=\"attaching\"} 1\n",

@@ -147,7 +147,7 @@ pub fn add(
         (claim, Some(options)) => {
             let claim = claim?;
             let formatted = format::format(path, options)?;
-            tracing::warn!(path = %path.display(), drive = formatted.drive.0, reason = force, "drive formatted");
+            tracing::warn!(path = %path.display(), drive = %formatted.drive, reason = force, "drive formatted");
             claim
         }
         (claim, None) => claim?,

@@ -61,7 +61,7 @@ fn describe_superblock(superblock: &Superblock) -> Value {
     json!({
         "cluster": crate::config::format_cluster(superblock.cluster),
         "node": superblock.node.0,
-        "drive": superblock.drive.0,
+        "drive": superblock.drive.to_string(),
         "sequence": superblock.sequence,
         "clean": superblock.clean,
         "boot": hex::encode(superblock.boot_id),
@@ -190,7 +190,7 @@ fn replica(record: &ReplicaRecord) -> Value {
         .configuration
         .members
         .iter()
-        .map(|m| json!({ "node": m.location.node.0, "drive": m.location.drive.0, "state": format!("{:?}", m.state) }))
+        .map(|m| json!({ "node": m.location.node.0, "drive": m.location.drive.to_string(), "state": format!("{:?}", m.state) }))
         .collect();
     json!({
         "kind": "replica",
