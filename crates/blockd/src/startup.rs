@@ -251,7 +251,9 @@ fn join(
         match runtime.block_on(metad.register(request)) {
             Ok(response) => return Ok(response),
             Err(CallError::Unavailable) => {}
-            Err(refused) => bail!("cannot join the cluster: {refused}"),
+            Err(CallError::Refused { message, cause, fix }) => {
+                bail!("cannot join the cluster: {message}\ncause: {cause}\nfix: {fix}")
+            }
         }
         if last_logged.elapsed() >= JOIN_LOG_INTERVAL {
             last_logged = Instant::now();

@@ -38,8 +38,11 @@ pub enum LogFormat {
 pub fn finish(result: anyhow::Result<ExitCode>) -> ExitCode {
     result.unwrap_or_else(|error| {
         eprintln!("error: {error}");
-        for cause in error.chain().skip(1) {
-            eprintln!("cause: {cause}");
+        for (outer, cause) in error.chain().zip(error.chain().skip(1)) {
+            // Many errors already end with the text of their source.
+            if !outer.to_string().ends_with(&cause.to_string()) {
+                eprintln!("cause: {cause}");
+            }
         }
         ExitCode::FAILURE
     })

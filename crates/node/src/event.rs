@@ -155,8 +155,8 @@ pub enum ExportError {
     NotReady,
     /// A guest on another node has the volume's session.
     #[error(
-        "it is attached on node {holder} (epoch {epoch}). Disconnect its clients there, or stop blockd on {holder}. \
-         The volume can be attached here within about 6 s after that"
+        "it is attached on node {holder} (epoch {epoch}). Disconnect its clients there, or run \
+         `blockctl volume migrate` to move it to this node"
     )]
     AttachedElsewhere {
         /// The name of that node.

@@ -125,8 +125,9 @@ fn reason(state: &DriveState) -> String {
             format!("metad refused to confirm the drive: {}", node::describe_refusal(refusal))
         }
         DriveState::RolledBack => {
-            "the drive was restored from an image or copied, so its replicas cannot be trusted. Drain \
-             it (blockctl drive drain), then stop this blockd and reformat it (blockd-format --force)"
+            "the drive was restored from an image or copied, so its replicas cannot be trusted. Add a \
+             replacement drive, then run blockctl drive drain and blockctl drive remove on this one \
+             (docs/guides/nodes-and-drives.md#replace-a-drive)"
                 .into()
         }
         DriveState::Failed(failure) => format!("{failure}. {}", remedy(failure)),

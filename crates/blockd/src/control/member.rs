@@ -146,8 +146,8 @@ impl Member {
                 Duration::ZERO
             }
             Err(CallError::Unavailable) => RETRY_INTERVAL,
-            Err(error @ CallError::Refused(_)) => {
-                tracing::error!(%error, "metad refused to register this node");
+            Err(ref error @ CallError::Refused { ref message, ref cause, ref fix }) => {
+                tracing::error!(error = message, cause, fix, "metad refused to register this node");
                 locked(&self.snapshot).refused = Some(error.to_string());
                 REFUSED_RETRY_INTERVAL
             }

@@ -5,7 +5,7 @@
 //! node retries them.
 
 use api::v1::node_service_client::NodeServiceClient;
-use api::v1::{NodeRequest, RegisterRequest, RegisterResponse, WatchEvent, WatchRequest};
+use api::v1::{ErrorDetail, NodeRequest, RegisterRequest, RegisterResponse, WatchEvent, WatchRequest};
 use proto::control::{MetaRequest, MetaResponse};
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -44,9 +44,27 @@ pub enum CallError {
     /// No leader responded before the deadline. The call can be retried.
     #[error("no metad is reachable, or no leader is elected")]
     Unavailable,
-    /// The leader rejected the request for this reason.
-    #[error("metad refused the request: {0}")]
-    Refused(String),
+    /// The leader rejected the request with this explanation.
+    #[error("metad refused the request: {message}. Cause: {cause}. Fix: {fix}")]
+    #[expect(missing_docs, reason = "the error message explains the fields")]
+    Refused { message: String, cause: String, fix: String },
+}
+
+/// Converts metad's refusal, and adapts advice that was written for blockctl to a node that registers.
+fn refused(ErrorDetail { code, message, mut cause, mut fix, .. }: ErrorDetail) -> CallError {
+    const NOT_FOUND: u32 = 1007;
+    const CLUSTER_MISMATCH: u32 = 1108;
+    if code == NOT_FOUND {
+        cause = "this node may have been removed from the cluster".into();
+        fix = "to rejoin as a new node, start blockd with an empty state_dir, the join token and no node_id"
+            .into();
+    } else if code == CLUSTER_MISMATCH {
+        fix = format!(
+            "if metad was just recovered, check its --cluster value for a typo and repeat the recovery \
+             (docs/guides/metadata-recovery.md). Otherwise check that `metad` lists the right servers, or, {fix}"
+        );
+    }
+    CallError::Refused { message, cause, fix }
 }
 
 /// Returns the message of the innermost error, which is the most specific one.
@@ -167,13 +185,14 @@ impl MetadClient {
         let detail = api::error::detail(status);
         let leader = detail.as_ref().and_then(|d| d.leader.clone());
         if let Some(detail) = detail.filter(|d| d.code != api::error::NOT_LEADER && d.leader.is_none()) {
-            return Err(CallError::Refused(format!("{} ({}) {}", detail.message, detail.cause, detail.fix)));
+            return Err(refused(detail));
         }
         if !matches!(
             status.code(),
             Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown | Code::Internal
         ) {
-            return Err(CallError::Refused(status.message().into()));
+            let (message, cause) = (status.message().into(), status.code().to_string());
+            return Err(CallError::Refused { message, cause, fix: "check blockd's configuration".into() });
         }
         tracing::debug!(metad = address, status = %status.message(), "metad call failed; trying the next address");
         self.note_failure(address, cause(status));

@@ -52,8 +52,13 @@ fn error_codes(error: &MountError) -> (u32, u32) {
 pub fn refusal(error: &MountError) -> Status {
     let (code, exit_code) = error_codes(error);
     let text = error.to_string();
-    let (message, fix) =
-        text.split_once(". ").unwrap_or((&text, "see blockd's log for details (journalctl -u blockd)"));
+    let default_fix = match code {
+        1974 => "check the path",
+        1912 => "give the user that runs blockd read and write access to it",
+        1970 | 1972 => "choose another block device or file",
+        _ => "see blockd's log for details",
+    };
+    let (message, fix) = text.split_once(". ").unwrap_or((&text, default_fix));
     let fix = fix.strip_prefix("Remedy: ").unwrap_or(fix);
     let detail = ErrorDetail {
         code,
@@ -86,7 +91,7 @@ mod tests {
                 8,
                 "Nothing was changed. To overwrite it: blockctl drive add --force=REASON",
             ),
-            (not_found.into(), 1974, 3, "see blockd's log for details (journalctl -u blockd)"),
+            (not_found.into(), 1974, 3, "check the path"),
             (
                 DeviceError::InUse { path: path(), waited: Duration::ZERO }.into(),
                 1970,

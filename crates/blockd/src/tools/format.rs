@@ -4,7 +4,8 @@
 //! drive that holds recognizable data is never formatted unless the operator forces it.
 
 use crate::device::{self, Access, DeviceError, Drive, signature};
-use proto::limits::BLOCK;
+use proto::limits::{BLOCK, DRIVE_MIN};
+use proto::text::format_size;
 use proto::{ClusterId, DriveId, NodeId, PageBuf};
 use std::fs::File;
 use std::io;
@@ -38,8 +39,15 @@ pub enum FormatError {
     #[error("{path}: contains {contents}. Nothing was changed. To overwrite it: {}", .tool.force())]
     Occupied { path: PathBuf, contents: String, tool: Tool },
     /// No layout fits a drive of this size.
-    #[error("{path}: {source}; this drive has {size} bytes")]
+    #[error("{path}: unsupported size of {}. {}", format_size(*.size), size_remedy(*.source))]
     Layout { path: PathBuf, size: u64, source: LayoutError },
+}
+
+fn size_remedy(error: LayoutError) -> String {
+    match error {
+        LayoutError::TooSmall => format!("Use a drive of at least {}", format_size(DRIVE_MIN)),
+        LayoutError::TooLarge => error.to_string(),
+    }
 }
 
 /// The program that the operator used, so that error messages can suggest its options.
@@ -60,10 +68,7 @@ impl Tool {
     }
     const fn new_file(self) -> &'static str {
         match self {
-            Tool::Blockctl => {
-                "To use a file as a drive, run blockd-format --size 10GiB and then blockctl drive add \
-                 --no-format"
-            }
+            Tool::Blockctl => "To use a file as a drive, create it first: truncate -s 10G PATH",
             Tool::BlockdFormat => "To create a file, give its size: --size 10GiB",
         }
     }

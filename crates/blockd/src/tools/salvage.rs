@@ -255,7 +255,7 @@ impl Salvage {
                     }
                     sources.push(source);
                 }
-                Err(reason) => unreadable.push(format!("{reason:#}")),
+                Err(reason) => unreadable.push(reason.to_string()),
             }
         }
         if sources.is_empty() {

@@ -189,7 +189,7 @@ fn node_joins_serves_reports_status_and_stops_cleanly() {
     assert!(matches!(event, ClientEvent::Listed(l) if l.len() == 1), "the list comes from metad");
 
     // The drive is mounted concurrently and may appear a little later.
-    let sized = format!("drive\",drive=\"100\"}} {}", 256 << 20);
+    let sized = format!("drive\",drive=\"0000000000000064\"}} {}", 256 << 20);
     let deadline = Instant::now() + Duration::from_secs(10);
     while !get(&admin, "/metrics").contains(&sized) && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(10));
@@ -262,7 +262,7 @@ fn healthz_lists_each_problem_with_cause_and_remedy() {
     for want in [
         "/drive (0000000000000064) is not serving (rolled-back for ",
         "s): the drive was restored from an image or copied",
-        "blockd-format --force",
+        "Add a replacement drive",
         "/gone is not serving (failed for ",
         "s): cannot mount it: ",
         "No such file",
@@ -273,7 +273,7 @@ fn healthz_lists_each_problem_with_cause_and_remedy() {
         assert!(page.contains(want), "{want}: {page}");
     }
     let metrics = get(&admin, "/metrics");
-    assert!(metrics.contains("/drive\",drive=\"100\"} 0\n"), "{metrics}");
+    assert!(metrics.contains("/drive\",drive=\"0000000000000064\"} 0\n"), "{metrics}");
     assert!(metrics.contains("blockd_session_waiting{branch=\"\",volume=\"v7\",reason=\"attaching\"} 1\n"));
     shut_down(&config);
     assert_eq!(thread.join().unwrap(), StopOutcome::Clean);

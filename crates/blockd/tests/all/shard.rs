@@ -202,7 +202,7 @@ fn list_and_info_open_nothing_and_refusals_give_a_reason() {
         "{message}"
     );
     assert!(
-        message.contains("Disconnect its clients there, or stop blockd on n7")
+        message.contains("Disconnect its clients there, or run `blockctl volume migrate`")
             && !message.contains("--force")
     );
     let (_g, event) = Guest::connect(&shard.socket, "none", Goal::Go);
