@@ -40,17 +40,20 @@ impl World {
     /// them.
     pub fn check_views(&self, flushed_only: bool) -> Result<(), String> {
         let Some((index, open, retained)) = self.store.retention(BRANCH) else { return Ok(()) };
-        if index.0 > self.index || (index.0 < self.confirmed && self.created) {
-            return Err(format!("list {index:?}, newest {}, confirmed {}", self.index, self.confirmed));
+        if index.0 > self.snapshots.index || (index.0 < self.snapshots.confirmed && self.replicas.created) {
+            return Err(format!(
+                "list {index:?}, newest {}, confirmed {}",
+                self.snapshots.index, self.snapshots.confirmed
+            ));
         }
         for generation in 1..self.generation {
             let readable = Generation(generation) >= open || retained.contains(Generation(generation));
-            if self.retained.contains(&generation) && !readable {
+            if self.snapshots.retained.contains(&generation) && !readable {
                 return Err(format!("{generation} is withdrawn: {retained:?} below {open:?}"));
             }
             for chunk in 0..CHUNKS {
                 let serves = self.store.serves_snapshot(BRANCH, ChunkIndex(chunk), Generation(generation));
-                if serves && !self.held[chunk as usize].contains(&generation) {
+                if serves && !self.snapshots.held[chunk as usize].contains(&generation) {
                     return Err(format!("view {generation} of chunk {chunk} is served but incomplete"));
                 }
             }
@@ -64,7 +67,7 @@ impl World {
     }
     /// Checks that an idle store holds no extent that no view references.
     pub fn check_space(&self) -> Result<(), String> {
-        let snapshots = self.retained.iter().map(|generation| View::At(Generation(*generation)));
+        let snapshots = self.snapshots.retained.iter().map(|generation| View::At(Generation(*generation)));
         let views: Vec<View> = snapshots.chain([View::Head]).collect();
         for chunk in (0..CHUNKS).map(ChunkIndex) {
             let unseen = self.store.unreferenced_extents(BRANCH, chunk);
@@ -73,7 +76,7 @@ impl World {
                     (self.store.extents(BRANCH, chunk), self.store.zero_extents(BRANCH, chunk));
                 return Err(format!(
                     "{unseen:?} of {extents:?} {markers:?} were not freed; retained: {:?}",
-                    self.retained
+                    self.snapshots.retained
                 ));
             }
             for (extent, generation) in self.store.extents(BRANCH, chunk) {
@@ -84,7 +87,7 @@ impl World {
                 if generation.0 < self.generation && !views.iter().any(sees) {
                     return Err(format!(
                         "extent {extent} of {chunk} was not freed in {generation}; retained: {:?}",
-                        self.retained
+                        self.snapshots.retained
                     ));
                 }
             }
@@ -156,10 +159,10 @@ impl World {
     }
     /// Checks that a fence report lists every block written above its durable watermark.
     pub fn check_report(&self, report: &proto::message::FenceReport) -> Result<(), String> {
-        if report.watermarks.durable > self.durable {
+        if report.watermarks.durable > self.session.durable {
             return Err(format!(
                 "durable mark {} is above the real watermark {}",
-                report.watermarks.durable, self.durable
+                report.watermarks.durable, self.session.durable
             ));
         }
         for (at, history) in &self.model.blocks {

@@ -14,7 +14,7 @@ impl World {
         self.crash_with(power)
     }
     pub fn crash_with(&mut self, power: bool) -> Result<(), String> {
-        let existed = self.created && self.deleting.is_none();
+        let existed = self.replicas.created && self.replicas.deleting.is_none();
         let mut lost_power = power;
         self.interrupt(power);
         // Sometimes crash again during the mount.
@@ -63,23 +63,23 @@ impl World {
         self.check_data_zone()?;
         if existed {
             let branch = self.store.branch(BRANCH).ok_or("the branch was lost")?;
-            if self.fenced && branch.epoch < self.epoch {
-                return Err(format!("stored epoch {} below {}", branch.epoch, self.epoch));
+            if self.session.fenced && branch.epoch < self.session.epoch {
+                return Err(format!("stored epoch {} below {}", branch.epoch, self.session.epoch));
             }
-            if branch.watermarks.durable > self.durable {
+            if branch.watermarks.durable > self.session.durable {
                 return Err(format!(
                     "stored durable {} is above the real watermark {}",
-                    branch.watermarks.durable, self.durable
+                    branch.watermarks.durable, self.session.durable
                 ));
             }
-            self.doubt |= power && self.medium.is_volatile();
-            let may_have_ended = std::mem::take(&mut self.doubt_ending) && !power;
-            if branch.in_doubt != self.doubt && !may_have_ended && (self.doubt || power) {
-                return Err(format!("in doubt: {} instead of {}", branch.in_doubt, self.doubt));
+            self.session.doubt |= power && self.medium.is_volatile();
+            let may_have_ended = std::mem::take(&mut self.session.doubt_ending) && !power;
+            if branch.in_doubt != self.session.doubt && !may_have_ended && (self.session.doubt || power) {
+                return Err(format!("in doubt: {} instead of {}", branch.in_doubt, self.session.doubt));
             }
-            self.doubt = branch.in_doubt;
+            self.session.doubt = branch.in_doubt;
         } else {
-            self.doubt = self.store.branch(BRANCH).is_some_and(|branch| branch.in_doubt);
+            self.session.doubt = self.store.branch(BRANCH).is_some_and(|branch| branch.in_doubt);
         }
         for chunk in 0..2 {
             let held = self.store.replica(BRANCH, ChunkIndex(chunk));
@@ -89,17 +89,17 @@ impl World {
             }
             if !existed && held.is_none() {
                 // The replica was deleted or never created, so it will be created again.
-                if self.deleting == Some(chunk) {
+                if self.replicas.deleting == Some(chunk) {
                     self.replace_replica(chunk);
                 }
                 self.model.blocks.retain(|at, _| at.0 != chunk);
                 self.pending.retain(|pending| pending.record.chunk.0 != chunk);
-                self.created = false;
+                self.replicas.created = false;
             }
         }
-        self.deleting = None;
-        self.creating = false;
-        self.created &= existed || self.store.replica(BRANCH, ChunkIndex(1)).is_some();
+        self.replicas.deleting = None;
+        self.replicas.creating = false;
+        self.replicas.created &= existed || self.store.replica(BRANCH, ChunkIndex(1)).is_some();
         self.settle(power)?;
         self.settled = true;
         self.check_views(true)?;
@@ -153,18 +153,19 @@ impl World {
         }
         for round in 0..400 {
             // Deliver the newest retention list. Older lists may still arrive after it.
-            let expected = self.generation > 1 && self.confirmed < self.index && self.mounted;
-            if expected && let Some(newest) = self.lists.iter().max_by_key(|l| l.index).cloned() {
+            let expected =
+                self.generation > 1 && self.snapshots.confirmed < self.snapshots.index && self.mounted;
+            if expected && let Some(newest) = self.snapshots.lists.iter().max_by_key(|l| l.index).cloned() {
                 self.event(Event::Retention(newest))?;
             }
             while !self.queue.is_empty() {
                 self.complete(0)?;
             }
             self.confirm()?;
-            if self.mounted && !self.created && self.deleting.is_none() {
+            if self.mounted && !self.replicas.created && self.replicas.deleting.is_none() {
                 self.create()?;
             }
-            if !self.fenced && round % 8 == 0 {
+            if !self.session.fenced && round % 8 == 0 {
                 self.fence()?;
             }
             self.resend()?;

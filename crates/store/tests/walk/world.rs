@@ -50,37 +50,56 @@ pub struct World {
     pub model: Model,
     pub pending: Vec<PendingWrite>,
     pub source: Source,
-    pub epoch: Epoch,
-    /// True unless a fence is waiting for its report.
-    pub fenced: bool,
-    seq: u64,
     pub value: u64,
     pub generation: u32,
     pub incarnations: [u64; CHUNKS as usize],
-    pub created: bool,
-    pub creating: bool,
-    /// The chunk whose deletion is ordered but not yet confirmed.
-    pub deleting: Option<u32>,
-    pub durable: Version,
-    /// For each flush in flight, the oldest unacknowledged version and the event count when it began.
-    flushes: BTreeMap<u64, (Version, u64)>,
     events: u64,
-    pub doubt: bool,
-    reads: BTreeMap<u64, PendingRead>,
-    token: u64,
-    /// The resync attempt: its number, its chunk, the first version written during it, and whether the store has
-    /// confirmed it.
-    attempt: Option<(u64, u32, Version, bool)>,
-    /// The fetches in flight by token: chunk, extent, version, and the first version of their attempt.
-    fetches: BTreeMap<u64, (u32, u32, Version, Version)>,
     pub queue: VecDeque<IoId>,
     pub steps: u64,
     pub mounted: bool,
     /// False from a crash until the model has adopted the surviving state.
     pub settled: bool,
+    /// True if the branch is a clone, so that zero and absent blocks differ.
+    pub parent: bool,
+    pub trace: bool,
+    pub connection: Connection,
+    pub session: SessionModel,
+    pub snapshots: SnapshotModel,
+    pub replicas: ReplicaOrders,
+}
 
+/// Requests in flight on the current connection. They are forgotten when it ends.
+#[derive(Default)]
+pub struct Connection {
+    /// For each flush in flight, the oldest unacknowledged version and the event count when it began.
+    flushes: BTreeMap<u64, (Version, u64)>,
+    reads: BTreeMap<u64, PendingRead>,
+    /// The resync attempt: its number, its chunk, the first version written during it, and whether the store has
+    /// confirmed it.
+    attempt: Option<(u64, u32, Version, bool)>,
+    /// The fetches in flight by token: chunk, extent, version, and the first version of their attempt.
+    fetches: BTreeMap<u64, (u32, u32, Version, Version)>,
+}
+
+/// The state of the session that the test plays.
+#[derive(Default)]
+pub struct SessionModel {
+    pub epoch: Epoch,
+    /// True unless a fence is waiting for its report.
+    pub fenced: bool,
+    seq: u64,
+    pub durable: Version,
+    pub doubt: bool,
+    token: u64,
     fence_token: u64,
     doubt_token: u64,
+    /// True while a `ClearDoubt` request has no response.
+    pub doubt_ending: bool,
+}
+
+/// The snapshots of the branch, as metad would know them.
+#[derive(Default)]
+pub struct SnapshotModel {
     /// The sealed generations that are retained as snapshots.
     pub retained: BTreeSet<u32>,
     /// For each chunk, the generations that its replica really holds.
@@ -93,11 +112,15 @@ pub struct World {
     pub index: u64,
     /// The index of the newest list that the store has confirmed.
     pub confirmed: u64,
-    /// True while an `ClearDoubt` request has no response.
-    pub doubt_ending: bool,
-    /// True if the branch is a clone, so that zero and absent blocks differ.
-    pub parent: bool,
-    pub trace: bool,
+}
+
+/// The progress of the orders to create and delete replicas.
+#[derive(Default)]
+pub struct ReplicaOrders {
+    pub created: bool,
+    pub creating: bool,
+    /// The chunk whose deletion is ordered but not yet confirmed.
+    pub deleting: Option<u32>,
 }
 
 impl World {
@@ -120,39 +143,20 @@ impl World {
             model: Model::default(),
             pending: Vec::new(),
             source: Source(1),
-            epoch: Epoch(1),
-            fenced: true,
-            seq: 0,
             value: 0,
             generation: 1,
             incarnations: [11, 12],
-            created: false,
-            creating: false,
-            deleting: None,
-            durable: Version::ZERO,
-            flushes: BTreeMap::new(),
             events: 0,
-            doubt: false,
-            reads: BTreeMap::new(),
-            token: 0,
-            attempt: None,
-            fetches: BTreeMap::new(),
             queue: VecDeque::new(),
             steps: 0,
             mounted: false,
             settled: true,
-
-            fence_token: 0,
-            doubt_token: 0,
-            retained: BTreeSet::new(),
-            held: [BTreeSet::new(), BTreeSet::new()],
-            behind: [false; 2],
-            lists: Vec::new(),
-            index: 0,
-            confirmed: 0,
-            doubt_ending: false,
             parent: seed % 3 == 2,
             trace: std::env::var("WALK_TRACE").is_ok(),
+            connection: Connection::default(),
+            session: SessionModel { epoch: Epoch(1), fenced: true, ..SessionModel::default() },
+            snapshots: SnapshotModel::default(),
+            replicas: ReplicaOrders::default(),
         };
         world.model.unwritten = if world.parent { ABSENT } else { 0 };
         world.set_bugs();
@@ -178,8 +182,8 @@ impl World {
         self.queue.clear();
     }
     fn token(&mut self) -> u64 {
-        self.token += 1;
-        self.token
+        self.session.token += 1;
+        self.session.token
     }
     /// Returns the version of the oldest unacknowledged write.
     fn oldest_pending(&self) -> Option<Version> {
@@ -191,12 +195,14 @@ impl World {
     }
     /// Returns the scope for a request, with the session's current watermarks.
     fn scope(&self, chunk: u32) -> Scope {
-        let committed = self.oldest_pending().map_or(Version::new(self.epoch, self.seq), Version::previous);
+        let committed = self
+            .oldest_pending()
+            .map_or(Version::new(self.session.epoch, self.session.seq), Version::previous);
         Scope {
             chunk: ChunkIndex(chunk),
-            epoch: self.epoch,
+            epoch: self.session.epoch,
             incarnation: Incarnation(self.incarnations[chunk as usize]),
-            watermarks: Watermarks { committed, durable: self.durable },
+            watermarks: Watermarks { committed, durable: self.session.durable },
             ..common::scope()
         }
     }
@@ -225,10 +231,12 @@ impl World {
                 Effect::Broadcast { frame } => self.broadcast(&frame.reply),
                 Effect::FetchApplied { token, result } => {
                     self.events += 1;
-                    let Some((chunk, extent, version, attempt_start)) = self.fetches.remove(&token) else {
+                    let Some((chunk, extent, version, attempt_start)) =
+                        self.connection.fetches.remove(&token)
+                    else {
                         continue;
                     };
-                    if result.is_ok() && self.attempt.is_some() {
+                    if result.is_ok() && self.connection.attempt.is_some() {
                         for b in extent * 16..extent * 16 + 16 {
                             let history = self.model.history((chunk, b));
                             let newer = history.iter().any(|write| write.version >= attempt_start);
@@ -249,24 +257,26 @@ impl World {
                 }
                 Effect::Failed(f) => return Err(format!("the store failed: {f}")),
                 Effect::Deleted { replicas } => self.deleted(replicas[0].chunk.0),
-                Effect::RetentionApplied { index, .. } => self.confirmed = self.confirmed.max(index.0),
+                Effect::RetentionApplied { index, .. } => {
+                    self.snapshots.confirmed = self.snapshots.confirmed.max(index.0)
+                }
                 Effect::Closed | Effect::Notice(_) => {}
             }
         }
         Ok(())
     }
     fn deleted(&mut self, chunk: u32) {
-        if self.deleting.take() == Some(chunk) {
+        if self.replicas.deleting.take() == Some(chunk) {
             self.replace_replica(chunk);
-            self.created = false;
+            self.replicas.created = false;
         }
     }
     /// Gives a chunk a new, empty replica.
     pub fn replace_replica(&mut self, chunk: u32) {
         self.incarnations[chunk as usize] += 100;
         self.model.blocks.retain(|at, _| at.0 != chunk);
-        self.held[chunk as usize].clear();
-        self.behind[chunk as usize] = true;
+        self.snapshots.held[chunk as usize].clear();
+        self.snapshots.behind[chunk as usize] = true;
     }
     fn broadcast(&mut self, reply: &Reply) {
         if !self.settled {
@@ -274,14 +284,15 @@ impl World {
         }
         match reply {
             Reply::FlushBegun { flush, .. } => {
-                let note = self.oldest_pending().unwrap_or(Version::new(self.epoch, self.seq + 1));
-                self.flushes.insert(*flush, (note, self.events));
+                let note =
+                    self.oldest_pending().unwrap_or(Version::new(self.session.epoch, self.session.seq + 1));
+                self.connection.flushes.insert(*flush, (note, self.events));
             }
             Reply::FlushDone { flush, .. } => {
-                if let Some((note, begun)) = self.flushes.remove(flush) {
+                if let Some((note, begun)) = self.connection.flushes.remove(flush) {
                     self.model.mark_flushed(note, begun);
                     if note.seq > 0 {
-                        self.durable = self.durable.max(note.previous());
+                        self.session.durable = self.session.durable.max(note.previous());
                     }
                 }
             }
@@ -300,26 +311,26 @@ impl World {
                 }
             }
             Reply::Refused { refusal, version } => self.refused(refusal, version)?,
-            Reply::FenceReport(report) if frame.token == self.fence_token => {
-                self.fenced = true;
+            Reply::FenceReport(report) if frame.token == self.session.fence_token => {
+                self.session.fenced = true;
                 self.check_report(&report)?;
                 self.start_session()?;
             }
             Reply::Done => {
-                if frame.token == self.doubt_token {
-                    self.doubt = false;
-                    self.doubt_ending = false;
-                } else if let Some(attempt) = &mut self.attempt
+                if frame.token == self.session.doubt_token {
+                    self.session.doubt = false;
+                    self.session.doubt_ending = false;
+                } else if let Some(attempt) = &mut self.connection.attempt
                     && attempt.0 == frame.token
                 {
                     attempt.3 = true;
-                } else if self.creating {
-                    self.created = true;
-                    self.creating = false;
+                } else if self.replicas.creating {
+                    self.replicas.created = true;
+                    self.replicas.creating = false;
                 }
             }
             Reply::ReadDone { runs, checksums, payload } => {
-                if let Some(r) = self.reads.remove(&frame.token) {
+                if let Some(r) = self.connection.reads.remove(&frame.token) {
                     self.check_read(&r, &runs, checksums.len(), &payload)?;
                 }
             }
@@ -365,7 +376,7 @@ impl World {
         self.now = self.now + Span::micros(20);
         if !self.mounted {
             self.complete_some()?;
-        } else if self.store.is_serving() && !self.created {
+        } else if self.store.is_serving() && !self.replicas.created {
             self.create()?;
         } else {
             match self.random(105) {
@@ -395,13 +406,13 @@ impl World {
         self.check()
     }
     pub fn create(&mut self) -> Result<(), String> {
-        if self.creating || self.deleting.is_some() {
+        if self.replicas.creating || self.replicas.deleting.is_some() {
             return self.busy();
         }
         let geometry = Geometry { size: 64 << 20, chunk_shift: 24 };
         let parent = self.parent.then_some((BranchId(3), Generation(2)));
         let request = common::create(geometry, parent, self.generation, &self.incarnations);
-        self.creating = true;
+        self.replicas.creating = true;
         let token = self.token();
         let scope = self.scope(0);
         self.send(self.source, token, scope, request)?;
@@ -412,19 +423,19 @@ impl World {
         self.complete_some()
     }
     fn ready(&self) -> bool {
-        self.store.is_serving() && self.created && self.fenced && self.pending.len() < 12
+        self.store.is_serving() && self.replicas.created && self.session.fenced && self.pending.len() < 12
     }
     fn is_busy(&self, chunk: u32, first: u32, count: u32) -> bool {
         let range = BlockRange::new(first, count);
         let overlaps = |record: &Record| record.chunk.0 == chunk && record.range.overlaps(range);
-        self.deleting == Some(chunk) || self.pending.iter().any(|pending| overlaps(&pending.record))
+        self.replicas.deleting == Some(chunk) || self.pending.iter().any(|pending| overlaps(&pending.record))
     }
     fn record(&mut self, kind: RecordKind, chunk: u32, first: u32, payload: &Payload, count: u32) -> Record {
-        self.seq += 1;
+        self.session.seq += 1;
         let range = BlockRange::new(first, count);
-        let record = common::record(kind, self.generation, self.seq, range, payload);
+        let record = common::record(kind, self.generation, self.session.seq, range, payload);
         let Scope { chunk, incarnation, epoch, .. } = self.scope(chunk);
-        Record { chunk, incarnation, version: Version::new(epoch, self.seq), ..record }
+        Record { chunk, incarnation, version: Version::new(epoch, self.session.seq), ..record }
     }
     fn write(&mut self, chunk: u32, first: u32, count: u32) -> Result<(), String> {
         if !self.ready() || self.is_busy(chunk, first, count) {
@@ -535,7 +546,7 @@ impl World {
             .map(|b| self.model.visible((chunk, b), view).iter().rposition(|write| write.acked).unwrap_or(0))
             .collect();
         let token = self.token();
-        self.reads.insert(token, PendingRead { chunk, first, view, oldest_allowed });
+        self.connection.reads.insert(token, PendingRead { chunk, first, view, oldest_allowed });
         let request = Request::Read {
             view,
             range: BlockRange::new(first, count),
@@ -548,13 +559,10 @@ impl World {
     /// Switches to a new connection, and forgets the requests of the old one.
     pub fn new_source(&mut self) {
         self.source = Source(self.source.0 + 1);
-        self.flushes.clear();
-        self.reads.clear();
-        self.attempt = None;
-        self.fetches.clear();
+        self.connection = Connection::default();
     }
     fn reconnect(&mut self) -> Result<(), String> {
-        if !self.store.is_serving() || !self.created || !self.fenced {
+        if !self.store.is_serving() || !self.replicas.created || !self.session.fenced {
             return Ok(());
         }
         let old = self.source;
@@ -563,7 +571,7 @@ impl World {
         self.resend()
     }
     pub fn resend(&mut self) -> Result<(), String> {
-        if !self.store.is_serving() || !self.created || !self.fenced {
+        if !self.store.is_serving() || !self.replicas.created || !self.session.fenced {
             return Ok(());
         }
         for pending in self.pending.clone() {
@@ -574,7 +582,7 @@ impl World {
         Ok(())
     }
     pub fn fence(&mut self) -> Result<(), String> {
-        if !self.store.is_serving() || !self.created {
+        if !self.store.is_serving() || !self.replicas.created {
             return Ok(());
         }
         let old = self.source;
@@ -582,16 +590,16 @@ impl World {
         if self.random(2) == 0 {
             self.event(Event::SourceClosed { source: old })?;
         }
-        if self.fenced {
-            self.epoch = Epoch(self.epoch.0 + 1);
-            self.seq = 0;
+        if self.session.fenced {
+            self.session.epoch = Epoch(self.session.epoch.0 + 1);
+            self.session.seq = 0;
         }
-        self.fenced = false;
-        self.fence_token = self.token();
+        self.session.fenced = false;
+        self.session.fence_token = self.token();
         let mut scope = self.scope(0);
         scope.watermarks = Watermarks::default();
         let request = Request::Fence { number: 1, holder: NodeId(1), size: 64 << 20 };
-        self.send(self.source, self.fence_token, scope, request)?;
+        self.send(self.source, self.session.fence_token, scope, request)?;
         self.event(Event::IterationEnd)
     }
     pub fn confirm(&mut self) -> Result<(), String> {
@@ -600,13 +608,17 @@ impl World {
     /// Seals the current generation if all writes are acknowledged and flushed, and usually retains it.
     fn seal(&mut self) {
         let flushed = self.model.blocks.values().flatten().all(|write| write.flushed);
-        if self.ready() && self.pending.is_empty() && flushed && self.generation < 5 && self.attempt.is_none()
+        if self.ready()
+            && self.pending.is_empty()
+            && flushed
+            && self.generation < 5
+            && self.connection.attempt.is_none()
         {
             if self.random(3) > 0 {
-                self.retained.insert(self.generation);
+                self.snapshots.retained.insert(self.generation);
             }
-            for chunk in (0..CHUNKS as usize).filter(|c| !self.behind[*c]) {
-                self.held[chunk].insert(self.generation);
+            for chunk in (0..CHUNKS as usize).filter(|c| !self.snapshots.behind[*c]) {
+                self.snapshots.held[chunk].insert(self.generation);
             }
             self.generation += 1;
             self.issue_list();
@@ -614,16 +626,16 @@ impl World {
     }
     /// Issues a retention list with metad's current state.
     pub fn issue_list(&mut self) {
-        self.index += 1;
-        let behind = (0..CHUNKS as usize).filter(|c| self.behind[*c]);
-        self.lists.push(RetentionList {
+        self.snapshots.index += 1;
+        let behind = (0..CHUNKS as usize).filter(|c| self.snapshots.behind[*c]);
+        self.snapshots.lists.push(RetentionList {
             branch: BRANCH,
-            index: CommitIndex(self.index),
+            index: CommitIndex(self.snapshots.index),
             last_incarnation: Incarnation(self.incarnations[0].max(self.incarnations[1])),
             first_unsealed: Generation(self.generation),
             head: Generation(self.generation),
             has_volume: true,
-            retained: self.retained.iter().map(|g| Generation(*g)).collect(),
+            retained: self.snapshots.retained.iter().map(|g| Generation(*g)).collect(),
             incomplete: behind.map(|c| (ChunkIndex(c as u32), Incarnation(self.incarnations[c]))).collect(),
         });
     }
@@ -631,22 +643,22 @@ impl World {
     fn change_snapshots(&mut self) {
         match self.random(4) {
             0 => {
-                let index = self.steps as usize % self.retained.len().max(1);
-                if let Some(g) = self.retained.iter().nth(index).copied() {
-                    self.retained.remove(&g);
+                let index = self.steps as usize % self.snapshots.retained.len().max(1);
+                if let Some(g) = self.snapshots.retained.iter().nth(index).copied() {
+                    self.snapshots.retained.remove(&g);
                 }
             }
             // A recreated replica is empty in all views, which matches the model, so it holds them all.
-            1 if self.created && self.deleting.is_none() => {
+            1 if self.replicas.created && self.replicas.deleting.is_none() => {
                 for chunk in 0..CHUNKS as usize {
-                    if std::mem::take(&mut self.behind[chunk]) {
-                        self.held[chunk] = self.retained.clone();
+                    if std::mem::take(&mut self.snapshots.behind[chunk]) {
+                        self.snapshots.held[chunk] = self.snapshots.retained.clone();
                     }
                 }
             }
-            2 if !self.lists.is_empty() => {
-                let at = self.random(self.lists.len() as u64) as usize;
-                self.lists.remove(at);
+            2 if !self.snapshots.lists.is_empty() => {
+                let at = self.random(self.snapshots.lists.len() as u64) as usize;
+                self.snapshots.lists.remove(at);
             }
             _ => {}
         }
@@ -656,18 +668,22 @@ impl World {
     }
     /// Delivers a random outstanding list, and sometimes keeps it for another delivery.
     fn deliver_list(&mut self) -> Result<(), String> {
-        if self.lists.is_empty() {
+        if self.snapshots.lists.is_empty() {
             return Ok(());
         }
-        let at = self.random(self.lists.len() as u64) as usize;
-        let list = if self.random(3) == 0 { self.lists[at].clone() } else { self.lists.remove(at) };
+        let at = self.random(self.snapshots.lists.len() as u64) as usize;
+        let list = if self.random(3) == 0 {
+            self.snapshots.lists[at].clone()
+        } else {
+            self.snapshots.lists.remove(at)
+        };
         self.event(Event::Retention(list))
     }
     /// Fetches an extent of a sealed view with the content that it already has, which must change nothing.
     fn fetch_sealed_view(&mut self) -> Result<(), String> {
-        let Some((attempt, chunk, _, true)) = self.attempt else { return Ok(()) };
+        let Some((attempt, chunk, _, true)) = self.connection.attempt else { return Ok(()) };
         let Some((_, open, retained)) = self.store.retention(BRANCH) else { return Ok(()) };
-        if !self.ready() || self.deleting == Some(chunk) || self.generation == 1 {
+        if !self.ready() || self.replicas.deleting == Some(chunk) || self.generation == 1 {
             return Ok(());
         }
         let view = Generation(1 + self.random(u64::from(self.generation) - 1) as u32);
@@ -699,8 +715,12 @@ impl World {
     }
     /// Delivers `fetch` to `chunk` on behalf of the current session.
     fn send_fetch(&mut self, chunk: u32, fetch: FetchedExtent) -> Result<(), String> {
-        let fetch =
-            FetchedExtent { epoch: self.epoch, source: self.source, chunk: ChunkIndex(chunk), ..fetch };
+        let fetch = FetchedExtent {
+            epoch: self.session.epoch,
+            source: self.source,
+            chunk: ChunkIndex(chunk),
+            ..fetch
+        };
         self.event(Event::ResyncFetch(fetch))
     }
     fn attempt(&mut self) -> Result<(), String> {
@@ -708,26 +728,26 @@ impl World {
             return Ok(());
         }
         let chunk = self.below(CHUNKS);
-        if self.deleting == Some(chunk) {
+        if self.replicas.deleting == Some(chunk) {
             return Ok(());
         }
         let token = self.token();
-        let views = self.retained.iter().map(|g| Generation(*g)).collect();
+        let views = self.snapshots.retained.iter().map(|g| Generation(*g)).collect();
         let attempt = common::attempt(self.scope(chunk), token, self.generation, views);
-        let attempt_start = Version::new(self.epoch, self.seq + 1);
-        self.attempt = Some((token, chunk, attempt_start, false));
+        let attempt_start = Version::new(self.session.epoch, self.session.seq + 1);
+        self.connection.attempt = Some((token, chunk, attempt_start, false));
         let scope = self.scope(chunk);
         self.send(self.source, token, scope, Request::ResyncBegin { attempt })?;
         self.event(Event::IterationEnd)
     }
     /// Fetches new random content into the head.
     fn fetch(&mut self) -> Result<(), String> {
-        let Some((attempt, chunk, attempt_start, true)) = self.attempt else { return Ok(()) };
-        if !self.ready() || self.deleting == Some(chunk) {
+        let Some((attempt, chunk, attempt_start, true)) = self.connection.attempt else { return Ok(()) };
+        if !self.ready() || self.replicas.deleting == Some(chunk) {
             return Ok(());
         }
         let extent = self.below(EXTENTS);
-        if self.fetches.values().any(|pending| (pending.0, pending.1) == (chunk, extent)) {
+        if self.connection.fetches.values().any(|pending| (pending.0, pending.1) == (chunk, extent)) {
             return Ok(());
         }
         // Use a unique version below all of the session's, which identifies the fetch in the history.
@@ -746,35 +766,37 @@ impl World {
             }
         }
         let token = self.token();
-        self.fetches.insert(token, (chunk, extent, version, attempt_start));
+        self.connection.fetches.insert(token, (chunk, extent, version, attempt_start));
         let fetch = common::fetched(token, attempt, extent, runs, pages(&values));
         self.send_fetch(chunk, FetchedExtent { generation: Generation(self.generation), ..fetch })
     }
     fn delete(&mut self) -> Result<(), String> {
         let chunk = 1;
-        let busy = self.is_busy(chunk, 0, BLOCKS) || !self.fetches.is_empty() || self.attempt.is_some();
+        let busy = self.is_busy(chunk, 0, BLOCKS)
+            || !self.connection.fetches.is_empty()
+            || self.connection.attempt.is_some();
         if !self.ready() || busy || self.random(3) > 0 {
             return Ok(());
         }
-        self.deleting = Some(chunk);
-        self.reads.clear();
+        self.replicas.deleting = Some(chunk);
+        self.connection.reads.clear();
         let incarnation = Incarnation(self.incarnations[chunk as usize]);
         let held = proto::control::StoredReplica { branch: BRANCH, chunk: ChunkIndex(chunk), incarnation };
         self.event(Event::Delete { replicas: vec![held], index: LogIndex(self.steps) })?;
         self.event(Event::IterationEnd)
     }
     fn end_doubt(&mut self) -> Result<(), String> {
-        if !self.ready() || !self.doubt {
+        if !self.ready() || !self.session.doubt {
             return Ok(());
         }
-        self.doubt_token = self.token();
-        self.doubt_ending = true;
+        self.session.doubt_token = self.token();
+        self.session.doubt_ending = true;
         let scope = self.scope(0);
-        self.send(self.source, self.doubt_token, scope, Request::ClearDoubt)
+        self.send(self.source, self.session.doubt_token, scope, Request::ClearDoubt)
     }
     /// Sends a delayed write from a fenced session, which the store must refuse.
     fn old_epoch(&mut self) -> Result<(), String> {
-        if !self.ready() || self.epoch.0 < 2 {
+        if !self.ready() || self.session.epoch.0 < 2 {
             return Ok(());
         }
         let (chunk, block) = (0, self.below(BLOCKS));
@@ -783,10 +805,10 @@ impl World {
         }
         let payload = pages(&[u64::MAX - self.steps]);
         let mut record = self.record(RecordKind::Write, chunk, block, &payload, 1);
-        self.seq -= 1;
-        record.version = Version::new(Epoch(self.epoch.0 - 1), 1_000_000);
+        self.session.seq -= 1;
+        record.version = Version::new(Epoch(self.session.epoch.0 - 1), 1_000_000);
         let mut scope = self.scope(chunk);
-        scope.epoch = Epoch(self.epoch.0 - 1);
+        scope.epoch = Epoch(self.session.epoch.0 - 1);
         let source = Source(1_000_000 + self.steps);
         self.send(source, 0, scope, Request::Write { record, payload, has_credit: true })
     }
