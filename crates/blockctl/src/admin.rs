@@ -66,7 +66,7 @@ impl From<Status> for CliError {
         let fix = fix.strip_prefix("Remedy: ").unwrap_or(fix);
         CliError::new(1911, exit::FAILURE, message)
             .cause(format!("blockd returned the gRPC status {:?}", status.code()))
-            .fix(if fix.is_empty() { "check blockd's log (journalctl -u blockd)" } else { fix })
+            .fix(if fix.is_empty() { "check blockd's log" } else { fix })
     }
 }
 

@@ -328,7 +328,7 @@ pub const ERRORS: &[Entry] = entries! {
     /// that belongs to metad's release.
     E1910 "metad did not understand the request"
 
-    /// The message comes from blockd. Its log (`journalctl -u blockd`) has more detail.
+    /// The message comes from blockd. Its log has more detail.
     E1911 "blockd refused the request"
 
     /// The admin socket (mode 0600) is only accessible to the user that runs blockd, so run the command
@@ -499,6 +499,6 @@ pub const ERRORS: &[Entry] = entries! {
     E1973 "Drive has I/O errors"
 
     /// The path does not exist on the node. To use a regular file as a drive, create it with
-    /// `blockd-format --size`.
+    /// `truncate -s 10G PATH`.
     E1974 "Drive not found"
 };
