@@ -16,13 +16,13 @@
 //! Connect a client to a server that exports a disk in memory:
 //!
 //! ```
-//! use nbd::client::{Client, Event, Goal, Wish};
-//! use nbd::memory::{MemoryDisk, MemoryOwner};
+//! use nbd::client::{Client, Event, Goal, Options};
+//! use nbd::memory::{MemoryDisk, MemoryBackend};
 //! use nbd::{Mode, Server};
 //!
-//! let mut backend = MemoryOwner { name: "disk".into(), read_only: false, disk: MemoryDisk::new(1 << 20) };
+//! let mut backend = MemoryBackend { name: "disk".into(), read_only: false, disk: MemoryDisk::new(1 << 20) };
 //! let mut server = Server::new();
-//! let options = Wish { export: "disk".into(), goal: Goal::Go, mode: Mode::Extended, context: None };
+//! let options = Options { export: "disk".into(), goal: Goal::Go, mode: Mode::Extended, context: None };
 //! let mut client = Client::new(options);
 //! let event = loop {
 //!     let (mut to_client, mut to_server) = (Vec::new(), Vec::new());

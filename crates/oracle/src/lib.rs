@@ -21,16 +21,16 @@
 //!
 //! ```
 //! use oracle::history::Span;
-//! use oracle::{Entry, History, Judge, OpId, OpKind, Outcome, Rule, VolumeNumber, ZERO};
+//! use oracle::{Entry, History, Checker, OpId, OpKind, Outcome, Rule, VolumeNumber, ZERO};
 //!
 //! let (volume, client, span) = (VolumeNumber(1), 1, Span { first: 0, count: 1 });
 //! let history = History(vec![
-//!     Entry::Ask { op: OpId(1), volume, client, kind: OpKind::Write { span, value: 7, fua: false } },
-//!     Entry::Answer { op: OpId(1), outcome: Outcome::Done },
-//!     Entry::Ask { op: OpId(2), volume, client, kind: OpKind::Read { span } },
-//!     Entry::Answer { op: OpId(2), outcome: Outcome::Read(vec![ZERO]) },
+//!     Entry::Invoke { op: OpId(1), volume, client, kind: OpKind::Write { span, value: 7, fua: false } },
+//!     Entry::Complete { op: OpId(1), outcome: Outcome::Done },
+//!     Entry::Invoke { op: OpId(2), volume, client, kind: OpKind::Read { span } },
+//!     Entry::Complete { op: OpId(2), outcome: Outcome::Read(vec![ZERO]) },
 //! ]);
-//! assert_eq!(Judge::whole(&history).unwrap_err().rule, Rule::Linearizable);
+//! assert_eq!(Checker::check_history(&history).unwrap_err().rule, Rule::Linearizable);
 //! ```
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]

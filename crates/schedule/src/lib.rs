@@ -17,7 +17,7 @@
 //!
 //! // Keep the newest snapshot of each of the last two days.
 //! let retention = Retention { daily: 2, ..Retention::default() };
-//! assert_eq!(retention.kept(&[0, DAY, DAY + HOUR, 2 * DAY]), [2, 3].into());
+//! assert_eq!(retention.retained(&[0, DAY, DAY + HOUR, 2 * DAY]), [2, 3].into());
 //! # Ok::<(), schedule::ScheduleError>(())
 //! ```
 #![forbid(unsafe_code)]

@@ -10,7 +10,7 @@
 //! # Example
 //!
 //! ```
-//! use stream::{Begin, FORMAT, Item, Point, Reader, Writer};
+//! use stream::{Begin, FORMAT, Item, SnapshotRef, Reader, Writer};
 //!
 //! let begin = Begin {
 //!     format: FORMAT,
@@ -20,7 +20,7 @@
 //!     size: 1 << 20,
 //!     chunk_shift: 28,
 //!     from: None,
-//!     to: Point { name: "monday".into(), id: "0".repeat(32), created_ms: 0 },
+//!     to: SnapshotRef { name: "monday".into(), id: "0".repeat(32), created_ms: 0 },
 //! };
 //! let mut bytes = Vec::new();
 //! let mut writer = Writer::begin(&mut bytes, &begin);

@@ -55,7 +55,7 @@ enum State {
 ///
 /// ```
 /// use proto::deframer::{Deframer, Message};
-/// use proto::frame::{PROTOCOL, encode_request};
+/// use proto::frame::{PROTOCOL_VERSION, encode_request};
 /// use proto::message::{Request, RequestFrame, Scope};
 ///
 /// let ping = RequestFrame { token: 1, scope: Scope::default(), request: Request::Ping };
@@ -63,7 +63,7 @@ enum State {
 /// encode_request(&mut bytes, &ping);
 ///
 /// let mut deframer = Deframer::new();
-/// deframer.agree(PROTOCOL);
+/// deframer.set_protocol(PROTOCOL_VERSION);
 /// assert_eq!(deframer.next(&mut &bytes[..50]), Ok(None));
 /// assert_eq!(deframer.next(&mut &bytes[50..]), Ok(Some(Message::Request(ping))));
 /// ```

@@ -2,7 +2,7 @@
 //! and delayed or lost metad responses.
 //!
 //! Each block's history must be linearizable, in-sync replicas must be equal, snapshots must not change, and
-//! `docs/internals/consistency.md#the-check_invariant` must hold. Once the faults stop, every request must complete
+//! `docs/internals/consistency.md#the-invariant` must hold. Once the faults stop, every request must complete
 //! and all replicas must return to in-sync.
 
 use crate::world;

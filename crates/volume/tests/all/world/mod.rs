@@ -736,7 +736,7 @@ impl World {
     }
 
     /// Checks that the current session requires an acknowledgement from every replica that metad lists as
-    /// in-sync. See `docs/internals/consistency.md#the-check_invariant`.
+    /// in-sync. See `docs/internals/consistency.md#the-invariant`.
     pub fn check_invariant(&self) -> Result<(), String> {
         let Some(host) =
             self.hosts.iter().find(|host| host.epoch == self.metad.epoch && host.closed.is_none())
