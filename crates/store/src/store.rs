@@ -8,7 +8,6 @@
 use crate::background::bad_blocks::BadBlockReporter;
 use crate::background::gc::{GarbageCollector, MergeDeps};
 use crate::background::scrub::Scrubber;
-use crate::bugs::Bugs;
 use crate::checkpoint::Checkpointer;
 use crate::context::{Context, Job, Phase};
 use crate::event::{Effect, Event, Failure, IoId, IoOp, IoResult};
@@ -97,7 +96,7 @@ impl Store {
 
     /// Enables seeded bugs.
     #[cfg(feature = "bugs")]
-    pub fn set_bugs(&mut self, bugs: Bugs) {
+    pub fn set_bugs(&mut self, bugs: crate::Bugs) {
         self.cx.set_bugs(bugs);
     }
 
