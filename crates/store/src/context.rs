@@ -77,6 +77,8 @@ pub(crate) struct ReplyTo {
 /// The state that parts of the store borrow while they handle an event.
 pub(crate) struct Context {
     pub now: Time,
+    /// The cluster that the drive belongs to, which seeds the block checksums.
+    pub cluster: proto::ClusterId,
     pub phase: Phase,
     /// `None` until the mount has read the drive's metadata.
     pub disk: Option<Disk>,
@@ -93,9 +95,10 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    pub fn new(now: Time) -> Context {
+    pub fn new(now: Time, cluster: proto::ClusterId) -> Context {
         Context {
             now,
+            cluster,
             phase: Phase::Mounting,
             disk: None,
             intake: Intake::default(),

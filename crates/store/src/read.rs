@@ -14,10 +14,10 @@ use crate::ids::{PhysicalExtent, ReplicaIndex};
 use crate::journal::overlay::Content;
 use crate::replica::manifest::{mix, newest_generation};
 use crate::state::Disk;
+use proto::checksum::{Checksum, xxh3};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, FRAME_PAYLOAD_MAX, READER_EPOCH};
 use proto::message::{BlockState, Reply, Request, Run, Scope, View};
-use proto::record::Checksum;
-use proto::{BlockRange, Generation, PageBuf, Payload, Refusal, Version};
+use proto::{BlockRange, ClusterId, Generation, PageBuf, Payload, Refusal, Version};
 use slab::Slab;
 use std::ops::Range;
 
@@ -244,7 +244,7 @@ impl Reader {
         }
         job.in_flight -= 1;
         match result {
-            IoResult::Read(bytes) if bytes.blocks() == range.len() => job.verify(range, &bytes),
+            IoResult::Read(bytes) if bytes.blocks() == range.len() => job.verify(cx.cluster, range, &bytes),
             IoResult::Failed(errno) if !MEDIA_ERRORS.contains(&errno) => {
                 cx.fail(Failure::from_io(offset, errno));
                 return None;
@@ -346,10 +346,10 @@ impl ReadJob {
     }
 
     /// Checks the bytes of a segment against the blocks' checksums, and marks mismatches as bad.
-    fn verify(&mut self, range: Range<usize>, bytes: &Payload) {
+    fn verify(&mut self, cluster: ClusterId, range: Range<usize>, bytes: &Payload) {
         let mut intact = true;
         for (index, block) in self.blocks[range].iter_mut().enumerate() {
-            if Checksum::of(bytes.block(index)) == block.checksum {
+            if Checksum::of(cluster, bytes.block(index)) == block.checksum {
                 block.location = Location::Memory(bytes.slice(index, 1));
             } else {
                 block.state = BlockState::Bad;
@@ -419,8 +419,8 @@ impl ReadJob {
                     BlockState::Zero | BlockState::Absent => 0,
                 };
                 hash = mix(hash, state);
-                for word in verified_bytes(block).map_or(&[][..], Payload::bytes).chunks_exact(8) {
-                    hash = mix(hash, u64::from_le_bytes(word.try_into().expect("8 bytes")));
+                if let Some(payload) = verified_bytes(block) {
+                    hash = xxh3(hash, payload.bytes());
                 }
             }
             extents.push((extent, hash));

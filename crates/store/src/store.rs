@@ -76,7 +76,7 @@ impl Store {
     }
 
     fn mount(params: MountParams, on_loss: OnLoss) -> Store {
-        let mut cx = Context::new(params.now);
+        let mut cx = Context::new(params.now, params.cluster);
         Store {
             recovery: Some(Box::new(Recovery::start(&mut cx, params, on_loss))),
             cx,

@@ -16,8 +16,8 @@ use proto::control::{Attached, MetaRequest, SessionKind};
 use proto::limits::WATERMARK_INTERVAL;
 use proto::message::{Request, RequestFrame, Scope, View};
 use proto::{
-    BlockRange, BranchId, ChunkIndex, ConfigNumber, ConnectionNumber, Epoch, Generation, Geometry, NodeId,
-    Span, Ticket, Time, Watermarks,
+    BlockRange, BranchId, ChunkIndex, ClusterId, ConfigNumber, ConnectionNumber, Epoch, Generation, Geometry,
+    NodeId, Span, Ticket, Time, Watermarks,
 };
 use std::collections::VecDeque;
 
@@ -55,6 +55,8 @@ struct SentWatermarks {
 #[derive(Clone, Debug)]
 pub(crate) struct Context {
     pub now: Time,
+    /// The seed of the block checksums.
+    pub cluster: ClusterId,
     pub local_node: NodeId,
     pub branch: BranchId,
     pub epoch: Epoch,
@@ -80,11 +82,12 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    pub fn new(attached: Attached, local_node: NodeId, now: Time) -> Context {
+    pub fn new(attached: Attached, cluster: ClusterId, local_node: NodeId, now: Time) -> Context {
         let mut peers = Peers::default();
         peers.set_down(now, &attached.down);
         Context {
             now,
+            cluster,
             local_node,
             branch: attached.branch,
             epoch: attached.epoch,

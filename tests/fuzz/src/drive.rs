@@ -230,7 +230,7 @@ fn salvage(medium: Medium) -> Vec<(u32, u8)> {
         let at = b.store.bytes_at(bench::BRANCH, ChunkIndex(0), block, View::Head);
         let Some(BytesAt::Drive(at)) = at else { continue };
         let bytes = b.medium.get(at, 1);
-        if Checksum::of(bytes.bytes()) == checksum {
+        if Checksum::of(params(1, 11).cluster, bytes.bytes()) == checksum {
             found.push((block, round_of(block, bytes.bytes())));
         }
     }

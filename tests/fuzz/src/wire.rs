@@ -34,7 +34,7 @@ pub fn frames(data: &[u8]) {
 fn read(mut bytes: &[u8], piece: usize, negotiated: bool) -> Vec<Message> {
     let mut deframer = Deframer::new();
     if negotiated {
-        deframer.set_protocol(PROTOCOL_VERSION);
+        deframer.end_handshake(PROTOCOL_VERSION, proto::ClusterId(1));
     }
     let mut messages = Vec::new();
     while !bytes.is_empty() {

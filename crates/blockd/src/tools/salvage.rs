@@ -156,6 +156,7 @@ fn push_range(ranges: &mut Vec<(u64, u64)>, offset: u64, length: u64) {
 
 /// A set of offline drives and the branches found on them.
 pub struct Salvage {
+    cluster: ClusterId,
     sources: Vec<Source>,
     branches: BTreeMap<BranchId, Branch>,
     /// One error message per drive that could not be used at all.
@@ -258,11 +259,9 @@ impl Salvage {
                 Err(reason) => unreadable.push(reason.to_string()),
             }
         }
-        if sources.is_empty() {
-            return Err(SalvageError::NoDrive(unreadable));
-        }
+        let Some(cluster) = cluster else { return Err(SalvageError::NoDrive(unreadable)) };
         let branches = branches(&sources);
-        Ok(Salvage { sources, branches, unreadable })
+        Ok(Salvage { cluster, sources, branches, unreadable })
     }
 
     /// Returns all branches, ordered by id.
@@ -390,7 +389,7 @@ impl Salvage {
             let Content::Data { sum, sources } = block.state else { continue };
             let bytes = &mut buf.bytes_mut()[i as usize * BLOCK..][..BLOCK];
             let mut others = (0..self.sources.len()).filter(|p| sources >> p & 1 == 1);
-            let good = Checksum::of(bytes) == sum
+            let good = Checksum::of(self.cluster, bytes) == sum
                 || others.any(|source| {
                     match locate(block, i, source) {
                         Some(BytesAt::Drive(at)) => {
@@ -399,7 +398,7 @@ impl Salvage {
                         Some(BytesAt::Memory(payload)) => bytes.copy_from_slice(payload.bytes()),
                         None => return false,
                     }
-                    Checksum::of(bytes) == sum
+                    Checksum::of(self.cluster, bytes) == sum
                 });
             if !good {
                 bytes.fill(0);

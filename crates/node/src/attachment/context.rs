@@ -44,7 +44,7 @@ impl Context<'_> {
             Requester::Export(export) => self.outbox.emit(Effect::Complete { export, ticket, result }),
             Requester::Verification(id) => self.verifications.on_range_done(id, result, self.outbox),
             Requester::Peer(source, branch) => {
-                let reply = remote::read_reply(result);
+                let reply = remote::read_reply(self.params.cluster, result);
                 let frame = ReplyFrame { token: ticket.0, branch, drive: DriveId(0), reply };
                 self.outbox.defer(Task::Reply(source, Box::new(frame)));
             }

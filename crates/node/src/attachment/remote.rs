@@ -13,7 +13,7 @@ use crate::event::ExportInfo;
 use proto::limits::{BLOCK, FRAME_PAYLOAD_MAX};
 use proto::message::{BlockState, Reply, ReplyFrame, Request, RequestFrame, Run, Scope};
 use proto::record::Checksum;
-use proto::{Epoch, Generation, NodeId, PageBuf, Payload, Refusal, Span, Ticket, Time, Version};
+use proto::{ClusterId, Epoch, Generation, NodeId, PageBuf, Payload, Refusal, Span, Ticket, Time, Version};
 use std::collections::BTreeMap;
 use volume::{GuestError, GuestOp, GuestReply, ReadPiece};
 
@@ -252,7 +252,7 @@ impl Remote {
         match (purpose, &frame.reply) {
             (Purpose::Handover | Purpose::Standby, Reply::Done) => return Some(Departure::HandedOver),
             (Purpose::Read(ticket), Reply::ReadDone { checksums, payload, .. })
-                if checksums_match(payload, checksums) =>
+                if checksums_match(cx.params.cluster, payload, checksums) =>
             {
                 self.unavailable_since = None;
                 cx.outbox.needs_maintenance = true;
@@ -296,11 +296,12 @@ impl Remote {
 }
 
 /// Builds the holder's reply to a forwarded read from the session's result.
-pub(super) fn read_reply(result: Result<GuestReply, GuestError>) -> Reply {
+pub(super) fn read_reply(cluster: ClusterId, result: Result<GuestReply, GuestError>) -> Reply {
     match result {
         Ok(GuestReply::Read(pieces)) => {
             let payload = concatenate(&pieces);
-            let checksums = (0..payload.blocks()).map(|block| Checksum::of(payload.block(block))).collect();
+            let checksums =
+                (0..payload.blocks()).map(|block| Checksum::of(cluster, payload.block(block))).collect();
             Reply::ReadDone { runs: vec![data_run(payload.blocks() as u64)], checksums, payload }
         }
         Err(GuestError::Io) => Reply::Refused { refusal: Refusal::BadBlock, version: Version::ZERO },
@@ -343,7 +344,8 @@ fn data_run(blocks: u64) -> Run {
     Run { count, state: BlockState::Data, version: Version::ZERO, generation: Generation(0) }
 }
 
-fn checksums_match(payload: &Payload, checksums: &[Checksum]) -> bool {
+fn checksums_match(cluster: ClusterId, payload: &Payload, checksums: &[Checksum]) -> bool {
     let blocks = payload.blocks();
-    blocks > 0 && (0..blocks).all(|block| checksums.get(block) == Some(&Checksum::of(payload.block(block))))
+    blocks > 0
+        && (0..blocks).all(|block| checksums.get(block) == Some(&Checksum::of(cluster, payload.block(block))))
 }

@@ -241,7 +241,7 @@ impl Attachments {
             closing: false,
             wait_reason: None,
             migration_peer: migration_peer.or(displaced.migration_peer),
-            session: Session::new(attached, cx.params.node, cx.now),
+            session: Session::new(attached, cx.params.cluster, cx.params.node, cx.now),
         };
         #[cfg(feature = "bugs")]
         local.session.set_bugs(self.session_bugs);
@@ -308,7 +308,7 @@ impl Attachments {
             instance,
             name: format!("{volume}@{snapshot}"),
             source: cx.endpoints.open(Endpoint::Attachment(id, instance)),
-            reader: SnapshotReader::new(volume, snapshot, info, cx.params.node, cx.now),
+            reader: SnapshotReader::new(volume, snapshot, info, cx.params.cluster, cx.params.node, cx.now),
         };
         for handshake in cx.links.outgoing_handshakes() {
             snapshot.send(cx.outbox, ReaderEvent::Connected { node: handshake.peer });

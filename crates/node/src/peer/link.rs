@@ -170,7 +170,7 @@ mod tests {
         let bytes = link.take_output(Vec::new());
         assert!(!link.has_output());
         let (mut input, mut deframer) = (&bytes[..], Deframer::new());
-        deframer.set_protocol(proto::frame::PROTOCOL_VERSION);
+        deframer.end_handshake(proto::frame::PROTOCOL_VERSION, proto::ClusterId(1));
         let mut seen = Vec::new();
         while let Some(Message::Reply(f)) = deframer.next(&mut input).unwrap() {
             seen.push(match f.reply {

@@ -380,7 +380,7 @@ impl Links {
             unreachable!("only pending handshakes are admitted")
         };
         frame::encode_hello(link.output_buffer(), &me.respond(&agreed, drives));
-        link.deframer.set_protocol(agreed.protocol);
+        link.deframer.end_handshake(agreed.protocol, self.me.cluster);
         (link.phase, link.since, link.source) = (Phase::Up(agreed.clone()), now, Some(source));
         link.on_bytes_received(now);
         self.send(id, out);
@@ -397,7 +397,7 @@ impl Links {
     fn on_hello_response(&mut self, now: Time, id: LinkId, agreed: Negotiated) {
         self.peer(agreed.peer).backoff = BACKOFF_MIN;
         if let Some(link) = self.links.get_mut(&id) {
-            link.deframer.set_protocol(agreed.protocol);
+            link.deframer.end_handshake(agreed.protocol, self.me.cluster);
             (link.phase, link.since) = (Phase::Up(Box::new(agreed)), now);
             link.on_bytes_received(now);
             link.last_sent = now;

@@ -3,7 +3,7 @@
 //! The same 128 bytes are used on the wire and in the journal. `docs/internals/protocol.md` gives the layout.
 
 pub use crate::checksum::Checksum;
-use crate::ids::{BranchId, ChunkIndex, Epoch, Generation, Incarnation, KeyId};
+use crate::ids::{BranchId, ChunkIndex, ClusterId, Epoch, Generation, Incarnation, KeyId};
 use crate::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use crate::refusal::Refusal;
 use crate::units::BlockRange;
@@ -58,10 +58,13 @@ pub struct Record {
 impl Record {
     /// Returns the checksums of the blocks of `payload`, padded with zeroes, for use in a write record.
     /// Blocks beyond the length of one extent are ignored.
-    pub fn checksums_of(payload: &crate::payload::Payload) -> [Checksum; BLOCKS_PER_EXTENT as usize] {
+    pub fn checksums_of(
+        cluster: ClusterId,
+        payload: &crate::payload::Payload,
+    ) -> [Checksum; BLOCKS_PER_EXTENT as usize] {
         let mut sums = [Checksum::default(); BLOCKS_PER_EXTENT as usize];
         for (i, s) in sums.iter_mut().enumerate().take(payload.blocks()) {
-            *s = Checksum::of(payload.block(i));
+            *s = Checksum::of(cluster, payload.block(i));
         }
         sums
     }
@@ -89,12 +92,13 @@ impl Record {
     }
     /// Returns whether `payload` has the length and checksums that the record specifies.
     #[must_use]
-    pub fn matches(&self, payload: &crate::payload::Payload) -> bool {
+    pub fn matches(&self, cluster: ClusterId, payload: &crate::payload::Payload) -> bool {
         match self.kind {
             RecordKind::Zero => payload.is_empty(),
             RecordKind::Write => {
                 payload.blocks() == self.range.count as usize
-                    && (0..payload.blocks()).all(|i| Checksum::of(payload.block(i)) == self.checksums[i])
+                    && (0..payload.blocks())
+                        .all(|i| Checksum::of(cluster, payload.block(i)) == self.checksums[i])
             }
         }
     }
@@ -216,6 +220,8 @@ mod tests {
     use crate::payload::Payload;
     use proptest::prelude::*;
 
+    const CLUSTER: ClusterId = ClusterId(1);
+
     fn write(first: u32, blocks: usize) -> (Record, Payload) {
         let payload = Payload::copy_of(&(0u8..=250).cycle().take(blocks * BLOCK).collect::<Vec<_>>());
         let record = Record {
@@ -227,7 +233,7 @@ mod tests {
             generation: Generation(1),
             incarnation: Incarnation(12),
             key: KeyId(0),
-            checksums: Record::checksums_of(&payload),
+            checksums: Record::checksums_of(CLUSTER, &payload),
         };
         (record, payload)
     }
@@ -251,11 +257,11 @@ mod tests {
     #[test]
     fn checksums_are_verified_against_the_payload() {
         let (r, p) = write(0, 4);
-        assert!(r.matches(&p));
-        assert!(!r.matches(&p.slice(0, 3)));
+        assert!(r.matches(CLUSTER, &p));
+        assert!(!r.matches(CLUSTER, &p.slice(0, 3)));
         let mut bytes = p.bytes().to_vec();
         bytes[3 * BLOCK + 5] ^= 1;
-        assert!(!r.matches(&Payload::copy_of(&bytes)));
+        assert!(!r.matches(CLUSTER, &Payload::copy_of(&bytes)));
     }
 
     #[test]

@@ -8,7 +8,7 @@
 //! [`FrameError`] the caller must close the connection.
 
 use crate::frame::{FLAG_HAS_CREDIT, FrameError, Header, Kind, RawAck, RawRun, RawVersion};
-use crate::ids::Generation;
+use crate::ids::{ClusterId, Generation};
 use crate::limits::{
     BLOCK, BLOCKS_PER_EXTENT, CHUNK_BLOCKS_MAX, FRAME_HEADER, FRAME_PAYLOAD_MAX, VOLUME_SIZE_MAX,
 };
@@ -63,7 +63,7 @@ enum State {
 /// encode_request(&mut bytes, &ping);
 ///
 /// let mut deframer = Deframer::new();
-/// deframer.set_protocol(PROTOCOL_VERSION);
+/// deframer.end_handshake(PROTOCOL_VERSION, proto::ClusterId(7));
 /// assert_eq!(deframer.next(&mut &bytes[..50]), Ok(None));
 /// assert_eq!(deframer.next(&mut &bytes[50..]), Ok(Some(Message::Request(ping))));
 /// ```
@@ -74,6 +74,8 @@ pub struct Deframer {
     state: State,
     /// The negotiated protocol version. Until it is set, only handshake frames are accepted.
     negotiated: Option<u16>,
+    /// The seed of the block checksums. Handshake frames have no payload and do not need it.
+    cluster: ClusterId,
 }
 
 impl Default for Deframer {
@@ -91,11 +93,18 @@ const BODY_REUSE_MAX: usize = 64 << 10;
 impl Deframer {
     /// Returns a deframer for a new connection, which accepts only handshake frames.
     pub fn new() -> Deframer {
-        Deframer { header: [0; FRAME_HEADER], body: Vec::new(), state: State::Header(0), negotiated: None }
+        Deframer {
+            header: [0; FRAME_HEADER],
+            body: Vec::new(),
+            state: State::Header(0),
+            negotiated: None,
+            cluster: ClusterId::default(),
+        }
     }
-    /// Ends the handshake. All later frames must have this protocol version.
-    pub fn set_protocol(&mut self, protocol: u16) {
-        self.negotiated = Some(protocol);
+    /// Ends the handshake. All later frames must have this protocol version, and the block checksums of
+    /// this cluster.
+    pub fn end_handshake(&mut self, protocol: u16, cluster: ClusterId) {
+        (self.negotiated, self.cluster) = (Some(protocol), cluster);
     }
     /// Consumes bytes from the front of `input` and returns the next message, or `None` if more input is
     /// needed.
@@ -145,7 +154,7 @@ impl Deframer {
                     }
                     let (header, payload) = (*header, std::mem::take(pages).freeze());
                     self.state = State::Header(0);
-                    return decode(&header, &self.body, payload).map(Some);
+                    return decode(self.cluster, &header, &self.body, payload).map(Some);
                 }
                 State::Failed(e) => return Err(*e),
             }
@@ -159,7 +168,7 @@ fn take<'a>(input: &mut &'a [u8], want: usize) -> &'a [u8] {
     piece
 }
 
-fn decode(header: &Header, body: &[u8], payload: Payload) -> Result<Message, FrameError> {
+fn decode(cluster: ClusterId, header: &Header, body: &[u8], payload: Payload) -> Result<Message, FrameError> {
     Ok(match header.kind {
         // Later versions may append fields, so trailing bytes are ignored.
         Kind::Hello => Message::Hello(Box::new(
@@ -174,12 +183,12 @@ fn decode(header: &Header, body: &[u8], payload: Payload) -> Result<Message, Fra
             token: header.token,
             branch: header.scope.branch,
             drive: header.scope.drive,
-            reply: reply(header, body, payload)?,
+            reply: reply(cluster, header, body, payload)?,
         }),
         _ => Message::Request(RequestFrame {
             token: header.token,
             scope: header.scope,
-            request: request(header, body, payload)?,
+            request: request(cluster, header, body, payload)?,
         }),
     })
 }
@@ -214,21 +223,26 @@ fn refusal(header: &Header, code: u16) -> Result<Refusal, FrameError> {
 }
 
 /// Decodes the record at the start of a body and verifies the payload against it.
-fn record(header: &Header, body: &[u8], payload: &Payload) -> Result<Record, FrameError> {
+fn record(cluster: ClusterId, header: &Header, body: &[u8], payload: &Payload) -> Result<Record, FrameError> {
     let bytes = body.get(..RECORD_BYTES).ok_or(FrameError::Body(header.kind.code()))?;
     let record = Record::decode(bytes, None).map_err(|_| FrameError::Body(header.kind.code()))?;
-    if record.matches(payload) { Ok(record) } else { Err(FrameError::PayloadChecksum) }
+    if record.matches(cluster, payload) { Ok(record) } else { Err(FrameError::PayloadChecksum) }
 }
 
-fn request(header: &Header, body: &[u8], payload: Payload) -> Result<Request, FrameError> {
+fn request(
+    cluster: ClusterId,
+    header: &Header,
+    body: &[u8],
+    payload: Payload,
+) -> Result<Request, FrameError> {
     Ok(match header.kind {
         Kind::Write => Request::Write {
-            record: record(header, body, &payload)?,
+            record: record(cluster, header, body, &payload)?,
             payload,
             has_credit: header.flags & FLAG_HAS_CREDIT != 0,
         },
         Kind::Repair => {
-            let record = record(header, body, &payload)?;
+            let record = record(cluster, header, body, &payload)?;
             let expected_version = RawVersion::read_from_bytes(&body[RECORD_BYTES..])
                 .map_err(|_| FrameError::Body(header.kind.code()))?
                 .get();
@@ -325,7 +339,12 @@ fn acks(header: &Header, body: &[u8]) -> Result<Reply, FrameError> {
     Ok(Reply::Acks(raw.iter().map(|a| a.get(header.scope.drive)).collect()))
 }
 
-fn read_done(header: &Header, body: &[u8], payload: Payload) -> Result<Reply, FrameError> {
+fn read_done(
+    cluster: ClusterId,
+    header: &Header,
+    body: &[u8],
+    payload: Payload,
+) -> Result<Reply, FrameError> {
     let malformed = FrameError::Body(header.kind.code());
     let (count, rest) = body.split_first_chunk::<4>().ok_or(malformed)?;
     let runs_bytes =
@@ -346,16 +365,16 @@ fn read_done(header: &Header, body: &[u8], payload: Payload) -> Result<Reply, Fr
             && (extra_checksums == Some(0) || extra_checksums == Some(bad))
             && blocks_of(&runs) <= u64::from(CHUNK_BLOCKS_MAX),
     )?;
-    if checksums.iter().take(blocks).enumerate().any(|(i, s)| *s != Checksum::of(payload.block(i))) {
+    if checksums.iter().take(blocks).enumerate().any(|(i, s)| *s != Checksum::of(cluster, payload.block(i))) {
         return Err(FrameError::PayloadChecksum);
     }
     Ok(Reply::ReadDone { runs, checksums, payload })
 }
 
-fn reply(header: &Header, body: &[u8], payload: Payload) -> Result<Reply, FrameError> {
+fn reply(cluster: ClusterId, header: &Header, body: &[u8], payload: Payload) -> Result<Reply, FrameError> {
     Ok(match header.kind {
         Kind::Acks => acks(header, body)?,
-        Kind::ReadDone => read_done(header, body, payload)?,
+        Kind::ReadDone => read_done(cluster, header, body, payload)?,
         Kind::Refused => {
             let (code, version) = decode_body(header, body)?;
             Reply::Refused { refusal: refusal(header, code)?, version }

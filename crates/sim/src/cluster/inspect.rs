@@ -3,6 +3,7 @@
 //! Queries about a drive return `None` if its process is down or it is not mounted.
 
 use crate::cluster::effects::index_of;
+use crate::cluster::metad::CLUSTER;
 use crate::cluster::net::HostIndex;
 use crate::world::World;
 use proto::message::View;
@@ -189,7 +190,10 @@ impl World {
         let offset = store.data_offset(branch, chunk, block)?;
         let (view, _) = store.block(branch, chunk, block, View::Head)?;
         let disk = &self.hosts[host].disks[self.disk_of(drive)];
-        Some((self.block_of(branch, view), Block::Data(Checksum::of(disk.uncorrupted_block(offset).bytes()))))
+        Some((
+            self.block_of(branch, view),
+            Block::Data(Checksum::of(CLUSTER, disk.uncorrupted_block(offset).bytes())),
+        ))
     }
     /// Returns a drive's index within its host, which is the last decimal digit of its ID.
     pub fn disk_of(&self, drive: DriveId) -> usize {

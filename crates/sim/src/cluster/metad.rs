@@ -132,7 +132,8 @@ struct ControlFaults {
     delay_commands: u64,
 }
 
-const CLUSTER: ClusterId = ClusterId(0x5107);
+/// The ID of every simulated cluster.
+pub const CLUSTER: ClusterId = ClusterId(0x5107);
 /// The wall clock at the start of a run, 2026-01-01 in Unix milliseconds. A restored metad uses the wall
 /// clock to skip the IDs that may have been issued since its backup.
 const START_UNIX_MS: u64 = 1_767_225_600_000;

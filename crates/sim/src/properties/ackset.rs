@@ -7,6 +7,7 @@
 
 use super::{IssuedRequest, PropertyState};
 use crate::cluster::inspect::Block;
+use crate::cluster::metad::CLUSTER;
 use crate::counts::Property;
 use crate::workload::layout::{blocks_of, whole_blocks_of};
 use crate::world::World;
@@ -25,9 +26,9 @@ impl AckSet {
         let contents = |i: usize| match &request.op {
             // Zeroes that keep their space allocated are stored as data.
             GuestOp::WriteZeroes { no_hole: true, .. } => {
-                Block::Data(Checksum::of(&[0; proto::limits::BLOCK]))
+                Block::Data(Checksum::of(CLUSTER, &[0; proto::limits::BLOCK]))
             }
-            GuestOp::Write { data, .. } => Block::Data(Checksum::of(data.payload.block(i))),
+            GuestOp::Write { data, .. } => Block::Data(Checksum::of(CLUSTER, data.payload.block(i))),
             _ => Block::Zero,
         };
         let changes = matches!(

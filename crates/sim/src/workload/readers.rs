@@ -5,6 +5,7 @@
 
 use crate::cluster::host::Input;
 use crate::cluster::inspect::Block;
+use crate::cluster::metad::CLUSTER;
 use crate::cluster::net::HostIndex;
 use crate::counts::{Operator, Property};
 use crate::workload::layout::locate_block;
@@ -202,7 +203,7 @@ impl World {
             checked += 1;
             let same = match kept {
                 Block::Zero | Block::Absent => bytes.iter().all(|x| *x == 0),
-                Block::Data(sum) => sum == Checksum::of(bytes),
+                Block::Data(sum) => sum == Checksum::of(CLUSTER, bytes),
             };
             if !same {
                 wrong = Some(format!(

@@ -29,7 +29,7 @@ pub fn frames(mut bytes: &[u8]) -> String {
     /// The maximum number of characters shown per frame.
     const CHARS_MAX: usize = 400;
     let mut deframer = Deframer::new();
-    deframer.set_protocol(PROTOCOL_VERSION);
+    deframer.end_handshake(PROTOCOL_VERSION, crate::cluster::metad::CLUSTER);
     let mut all = String::new();
     while let Ok(Some(message)) = deframer.next(&mut bytes) {
         let text = match message {

@@ -153,7 +153,7 @@ impl Loader {
                     let page = bytes.block(usize::try_from(load.position - first).expect("within the run"));
                     if load
                         .block(cx.disk())
-                        .is_some_and(|block| Checksum::of(page) != Checksum(block.checksum))
+                        .is_some_and(|block| Checksum::of(cx.cluster, page) != Checksum(block.checksum))
                     {
                         mark_bad(cx, reporter, load.at);
                     }

@@ -66,6 +66,8 @@ pub struct ChainEnd {
 pub struct Walk {
     layout: Layout,
     drive: DriveId,
+    /// The seed of the block checksums.
+    pub cluster: proto::ClusterId,
     /// Batches from `chain_end` on are valid only if their mount count is at least `min_mount_count`.
     chain_end: u64,
     min_mount_count: u64,
@@ -99,6 +101,7 @@ impl Walk {
         Walk {
             layout: superblock.layout,
             drive: superblock.drive,
+            cluster: superblock.cluster,
             chain_end: superblock.chain_end,
             min_mount_count: superblock.mount_count,
             flushed: superblock.flushed,
@@ -305,7 +308,7 @@ impl Walk {
         let mut at = link.payload;
         for entry in &link.entries {
             for (_, checksum) in block_checksums(entry) {
-                if self.page(at).is_none_or(|p| Checksum::of(p.bytes()) != checksum) {
+                if self.page(at).is_none_or(|p| Checksum::of(self.cluster, p.bytes()) != checksum) {
                     return false;
                 }
                 at += 1;

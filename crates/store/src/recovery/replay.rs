@@ -353,7 +353,9 @@ impl Replay {
         let hidden =
             self.checks[..at].iter().any(|newer| newer.key == check.key && !self.dropped.contains(&newer.id));
         let matches = |block: usize| {
-            bytes.is_some_and(|bytes| Checksum::of(bytes.block(block)) == check.checksums[block])
+            bytes.is_some_and(|bytes| {
+                Checksum::of(self.walk.cluster, bytes.block(block)) == check.checksums[block]
+            })
         };
         let good = hidden || (0..16usize).all(|block| check.exposed >> block & 1 == 0 || matches(block));
         if decide(LARGE, [false, false, false, good]) == LargeVerdict::Drop {
@@ -532,7 +534,8 @@ impl Replay {
         for (position, (block, checksum)) in (payload..).zip(block_checksums(entry)) {
             let page = self.walk.page(position);
             // The payload of a flushed batch may not have been read. It is verified when it is loaded.
-            let bad = page.as_ref().is_some_and(|page| Checksum::of(page.bytes()) != checksum);
+            let bad =
+                page.as_ref().is_some_and(|page| Checksum::of(self.walk.cluster, page.bytes()) != checksum);
             let content = if bad { Content::Bad } else { Content::Data };
             self.blocks.put(
                 pending,

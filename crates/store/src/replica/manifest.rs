@@ -21,10 +21,7 @@ const MAX_MANIFEST_ENTRIES: usize = 8192;
 /// Mixes a word into a non-cryptographic hash. Replicas compare these hashes across nodes and software
 /// versions, so the function must never change.
 pub(crate) fn mix(hash: u64, word: u64) -> u64 {
-    let wide = u128::from(hash ^ 0x9e37_79b9_7f4a_7c15) * u128::from(word ^ 0xd1b5_4a32_d192_ed03 | 1);
-    let low = u64::try_from(wide & u128::from(u64::MAX)).expect("64 bits");
-    let high = u64::try_from(wide >> 64).expect("64 bits");
-    (low ^ high).rotate_left(29).wrapping_add(word)
+    proto::checksum::xxh3(hash, &word.to_le_bytes())
 }
 
 /// Returns the newest generation that a view includes.

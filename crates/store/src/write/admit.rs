@@ -46,7 +46,7 @@ fn check_write(
     if !valid {
         return Err(Refusal::Invalid);
     }
-    if !record.matches(payload) {
+    if !record.matches(cx.cluster, payload) {
         return Err(Refusal::BadChecksum);
     }
     let end = record.range.end().div_ceil(BLOCKS_PER_EXTENT);

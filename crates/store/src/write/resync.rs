@@ -55,7 +55,7 @@ impl Store {
             cx.intake.block(BlockedRequest::Fetch(fetched), range);
             return Ok(());
         }
-        let (mut masks, checksums) = decode(disk, replica, &fetched)?;
+        let (mut masks, checksums) = decode(cx.cluster, disk, replica, &fetched)?;
         // Since the manifests were compared, the source may have freed the previous view and with it the
         // zeroes that hid that view. Here the view still exists, so such absent blocks must become zeroes.
         let previous = disk.visible_blocks(disk.newest(replica, extent), View::At(fetched.previous_view));
@@ -105,6 +105,7 @@ impl Store {
 
 /// Validates a fetched extent against its checksums, and converts its runs to masks.
 fn decode(
+    cluster: proto::ClusterId,
     disk: &Disk,
     replica: ReplicaIndex,
     fetched: &FetchedExtent,
@@ -127,7 +128,7 @@ fn decode(
                 masks.data |= bit;
                 *checksum = *fetched.checksums.get(next_data).ok_or(Refusal::Invalid)?;
                 if next_data >= fetched.payload.blocks()
-                    || Checksum::of(fetched.payload.block(next_data)) != *checksum
+                    || Checksum::of(cluster, fetched.payload.block(next_data)) != *checksum
                 {
                     return Err(Refusal::BadChecksum);
                 }

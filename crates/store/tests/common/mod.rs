@@ -10,7 +10,7 @@ use store::event::FetchedExtent;
 use store::medium::Medium;
 use store::{FormatParams, MountParams, Source};
 
-const CLUSTER: ClusterId = ClusterId(1);
+pub const CLUSTER: ClusterId = ClusterId(1);
 const NODE: NodeId = NodeId(2);
 pub const DRIVE: DriveId = DriveId(3);
 pub const BRANCH: BranchId = BranchId(5);
@@ -85,7 +85,7 @@ pub fn record(kind: RecordKind, generation: u32, seq: u64, range: BlockRange, pa
         generation: Generation(generation),
         incarnation: INCARNATION,
         key: KeyId(0),
-        checksums: Record::checksums_of(payload),
+        checksums: Record::checksums_of(CLUSTER, payload),
     }
 }
 
@@ -122,7 +122,7 @@ pub fn fetched(token: u64, attempt: u64, extent: u32, runs: Vec<Run>, payload: P
         previous_view: Generation(0),
         version: runs.iter().map(|run| run.version).max().expect("an extent has a run"),
         runs,
-        checksums: (0..payload.blocks()).map(|block| Checksum::of(payload.block(block))).collect(),
+        checksums: (0..payload.blocks()).map(|block| Checksum::of(CLUSTER, payload.block(block))).collect(),
         payload,
     }
 }

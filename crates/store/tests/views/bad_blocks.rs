@@ -255,6 +255,6 @@ fn an_unreferenced_bad_block_does_not_prevent_a_merge() {
     bench.apply_list(list(3, 3, 3, &[]));
     bench.advance(Span::secs(40));
     assert_eq!(bench.store.extents(BRANCH, CHUNK), [(0, g(3))]);
-    let sums = [1, 31, 3, 4].map(|v| Some(proto::record::Checksum::of(&page(v))));
+    let sums = [1, 31, 3, 4].map(|v| Some(proto::record::Checksum::of(crate::common::CLUSTER, &page(v))));
     assert_eq!(bench.head(false)[..4], sums);
 }

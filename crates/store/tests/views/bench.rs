@@ -275,7 +275,7 @@ pub fn list(index: u64, open: u32, head: u32, kept: &[u32]) -> RetentionList {
 
 /// Returns the entry that [`Bench::content`] has for a block written with `value`.
 pub fn checksum(value: u64) -> Option<Checksum> {
-    Some(Checksum::of(&page(value)))
+    Some(Checksum::of(crate::common::CLUSTER, &page(value)))
 }
 
 /// Returns the logical extent and generation of each physical extent of the replica.

@@ -34,7 +34,7 @@ impl Model {
         let at = self.written.entry(self.head).or_default();
         for (block, value) in (first..).zip(values) {
             at.0.insert(block);
-            self.now[block as usize] = Some(Checksum::of(&page(*value)));
+            self.now[block as usize] = Some(Checksum::of(crate::common::CLUSTER, &page(*value)));
         }
     }
     /// Discards an extent unless this generation has written to it. The model does not cover zeroes inside a
@@ -220,11 +220,11 @@ fn an_unsealed_generation_is_not_merged() {
     bench.write(2, 3, 5, &[21]);
     bench.advance(Span::secs(5));
     assert!(bench.write(1, 2, 2, &[31]).is_empty());
-    assert_eq!(bench.head(false)[2], Some(Checksum::of(&page(31))));
+    assert_eq!(bench.head(false)[2], Some(Checksum::of(crate::common::CLUSTER, &page(31))));
     bench.apply_list(list(2, 2, 2, &[]));
     bench.advance(Span::secs(40));
     assert_eq!(extents(&bench), [(0, g(2))], "merged once the generation is sealed");
-    assert_eq!(bench.head(false)[2], Some(Checksum::of(&page(31))));
+    assert_eq!(bench.head(false)[2], Some(Checksum::of(crate::common::CLUSTER, &page(31))));
 }
 
 #[test]

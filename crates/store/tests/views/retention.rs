@@ -353,8 +353,13 @@ fn a_list_interrupted_by_a_crash_is_applied_when_it_is_resent() {
         bench.advance(Span::secs(3));
         // A view that the prefix withdrew may already be freed.
         let withdrawn = cut == 2;
-        assert!(withdrawn || bench.at(1, false)[0] == Some(Checksum::of(&crate::bench::page(1))), "{cut}");
-        assert_eq!(bench.head(false)[0], Some(Checksum::of(&crate::bench::page(2))));
+        assert!(
+            withdrawn
+                || bench.at(1, false)[0]
+                    == Some(Checksum::of(crate::common::CLUSTER, &crate::bench::page(1))),
+            "{cut}"
+        );
+        assert_eq!(bench.head(false)[0], Some(Checksum::of(crate::common::CLUSTER, &crate::bench::page(2))));
         bench.apply_list(list);
         bench.advance(Span::secs(3));
         let (index, _, found) = bench.store.retention(BRANCH).unwrap();

@@ -108,7 +108,7 @@ impl World {
                     continue;
                 };
                 let bytes = self.medium.get(offset, 1);
-                if proto::record::Checksum::of(bytes.bytes()) != sum {
+                if proto::record::Checksum::of(crate::common::CLUSTER, bytes.bytes()) != sum {
                     return Err(format!(
                         "checksum mismatch in the data zone for block {block} of chunk {chunk} in {view:?}"
                     ));

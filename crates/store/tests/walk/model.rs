@@ -64,7 +64,7 @@ impl Model {
         history.insert(index, Write::new(value, version, generation));
     }
     fn remember(&mut self, value: u64) {
-        self.values_by_checksum.insert(Checksum::of(&page(value)).0, value);
+        self.values_by_checksum.insert(Checksum::of(crate::common::CLUSTER, &page(value)).0, value);
     }
     pub fn value_of(&self, state: BlockView) -> Option<u64> {
         match state {

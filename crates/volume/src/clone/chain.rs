@@ -126,6 +126,8 @@ struct InFlight {
 #[derive(Clone, Debug)]
 pub(crate) struct Chain {
     now: Time,
+    /// The seed of the block checksums.
+    cluster: proto::ClusterId,
     local_node: NodeId,
     chunk_shift: u8,
     levels: Vec<LevelState>,
@@ -145,7 +147,13 @@ pub(crate) struct Chain {
 impl Chain {
     /// Creates a chain of `levels`, nearest first. A level hides everything beyond its own size in the levels
     /// below it, because the volume was that small when the level was sealed.
-    pub fn new(local_node: NodeId, chunk_shift: u8, levels: &[Level], now: Time) -> Chain {
+    pub fn new(
+        cluster: proto::ClusterId,
+        local_node: NodeId,
+        chunk_shift: u8,
+        levels: &[Level],
+        now: Time,
+    ) -> Chain {
         let mut smallest = u64::MAX;
         let mut new_state = |level: &Level| {
             smallest = smallest.min(level.size);
@@ -162,6 +170,7 @@ impl Chain {
         };
         let mut chain = Chain {
             now,
+            cluster,
             local_node,
             chunk_shift,
             levels: levels.iter().map(&mut new_state).collect(),
@@ -254,7 +263,7 @@ impl Chain {
         match reply {
             Reply::ReadDone { runs, checksums, payload } if wants_data => {
                 let data = ReadData { runs, checksums, payload };
-                if data.is_valid(range, location.node == self.local_node) {
+                if data.is_valid(self.cluster, range, location.node == self.local_node) {
                     self.received(segment, location, &data.runs, Some(&data.payload));
                 } else {
                     self.try_next_replica(segment, location);

@@ -98,7 +98,8 @@ impl Parents {
 
     fn ensure_chain(&mut self, cx: &Context) -> &mut Chain {
         self.chain.get_or_insert_with(|| {
-            let mut chain = Chain::new(cx.local_node, cx.geometry.chunk_shift, &cx.attached.parents, cx.now);
+            let mut chain =
+                Chain::new(cx.cluster, cx.local_node, cx.geometry.chunk_shift, &cx.attached.parents, cx.now);
             if cx.bugs.has(|b| b.parent_head) {
                 chain.read_heads();
             }

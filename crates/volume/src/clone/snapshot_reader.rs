@@ -134,10 +134,11 @@ impl SnapshotReader {
         volume: String,
         snapshot: String,
         found: SnapshotInfo,
+        cluster: proto::ClusterId,
         node: NodeId,
         now: Time,
     ) -> SnapshotReader {
-        let chain = Chain::new(node, found.geometry.chunk_shift, &found.levels, now);
+        let chain = Chain::new(cluster, node, found.geometry.chunk_shift, &found.levels, now);
         let mut reader = SnapshotReader {
             volume,
             snapshot,

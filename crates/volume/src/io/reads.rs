@@ -54,12 +54,12 @@ pub(crate) struct ReadData {
 impl ReadData {
     /// Whether the response covers the range and matches its checksums. The local store has verified its own
     /// data.
-    pub fn is_valid(&self, range: BlockRange, local: bool) -> bool {
+    pub fn is_valid(&self, cluster: proto::ClusterId, range: BlockRange, local: bool) -> bool {
         let data_runs = self.runs.iter().filter(|run| run.state == BlockState::Data);
         let blocks = self.payload.blocks();
         let intact = || {
             (0..blocks)
-                .map(|block| Checksum::of(self.payload.block(block)))
+                .map(|block| Checksum::of(cluster, self.payload.block(block)))
                 .eq(self.checksums.iter().copied())
         };
         covers(&self.runs, range)
@@ -228,7 +228,7 @@ impl Reads {
     ) -> Option<Fetch> {
         let id = segment.fetch;
         let local = cx.peers.node_of(cx.members[segment.chunk][slot].drive).id == cx.local_node;
-        if !data.is_valid(segment.range, local) {
+        if !data.is_valid(cx.cluster, segment.range, local) {
             return self.retry(cx, segment.without(slot));
         }
         let parents = parents.filter(|_| !matches!(self.fetches[id].kind, FetchKind::Repair(..)));

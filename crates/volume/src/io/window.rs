@@ -35,7 +35,7 @@ impl NewWrite {
     /// Builds the write's record, including the checksums of its payload.
     pub fn record(&self, cx: &Context, version: Version, incarnation: Incarnation) -> Record {
         let (kind, checksums) = match &self.payload {
-            Some(payload) => (RecordKind::Write, Record::checksums_of(payload)),
+            Some(payload) => (RecordKind::Write, Record::checksums_of(cx.cluster, payload)),
             None => (RecordKind::Zero, [Checksum::default(); BLOCKS_PER_EXTENT as usize]),
         };
         let NewWrite { chunk, range, generation, .. } = *self;
@@ -236,7 +236,8 @@ impl WriteWindow {
             // Only the response to this transmission counts. The drive may have space by now.
             write.refused.remove(slot);
             // The receiver would close the connection, which other volumes share, after every retransmission.
-            let intact = write.payload.as_ref().is_none_or(|payload| write.record.matches(payload));
+            let intact =
+                write.payload.as_ref().is_none_or(|payload| write.record.matches(cx.cluster, payload));
             assert!(intact, "a write's payload changed while it was in flight; test this machine's memory");
             write.transmit(cx, slot);
         }

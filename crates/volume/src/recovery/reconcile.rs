@@ -221,9 +221,9 @@ impl Reconciler {
         for (block, run) in reading.blocks.iter_mut().zip(per_block()).filter(|_| well_formed) {
             let content = match run.state {
                 BlockState::Data => {
-                    let intact = payload_blocks
-                        .next()
-                        .filter(|(i, checksum)| Checksum::of(data.payload.block(*i)) == **checksum);
+                    let intact = payload_blocks.next().filter(|(i, checksum)| {
+                        Checksum::of(cx.cluster, data.payload.block(*i)) == **checksum
+                    });
                     intact.map(|(i, _)| Content::Data(data.payload.slice(i, 1)))
                 }
                 BlockState::Zero => Some(Content::Zero),

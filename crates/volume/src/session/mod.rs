@@ -72,13 +72,13 @@ pub struct Session {
 }
 
 impl Session {
-    /// Creates the session that metad has granted in `attached`, running on `local_node`.
+    /// Creates the session that metad has granted in `attached`, running on `local_node` of `cluster`.
     ///
     /// The caller must then deliver [`Event::Connected`] for every connected node, including the local one.
-    pub fn new(mut attached: Attached, local_node: NodeId, now: Time) -> Session {
+    pub fn new(mut attached: Attached, cluster: proto::ClusterId, local_node: NodeId, now: Time) -> Session {
         let configurations = std::mem::take(&mut attached.configurations);
         let (index, job) = (attached.views.index, attached.job);
-        let mut cx = Context::new(attached, local_node, now);
+        let mut cx = Context::new(attached, cluster, local_node, now);
         let mut session = Session {
             requests: Requests::default(),
             window: WriteWindow::new(cx.epoch),

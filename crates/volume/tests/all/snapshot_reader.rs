@@ -96,7 +96,8 @@ impl World {
             levels: levels.clone(),
         };
         let now = Time(1_000_000_000);
-        let reader = SnapshotReader::new("v".into(), "s".into(), found, NodeId(1), now);
+        let reader =
+            SnapshotReader::new("v".into(), "s".into(), found, crate::world::CLUSTER, NodeId(1), now);
         let mut world = World {
             rng,
             now,
@@ -289,7 +290,7 @@ impl World {
                         Some(v) => {
                             let mut block = vec![0; 4096];
                             block[..8].copy_from_slice(&v.to_le_bytes());
-                            checksums.push(Checksum::of(&block));
+                            checksums.push(Checksum::of(crate::world::CLUSTER, &block));
                             bytes.extend(block);
                             BlockState::Data
                         }

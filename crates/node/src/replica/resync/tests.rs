@@ -114,7 +114,7 @@ fn data(seq: u64) -> Reply {
     let run = |count, state, version| Run { count, state, version, generation: Generation(1) };
     Reply::ReadDone {
         runs: vec![run(1, BlockState::Data, version), run(15, BlockState::Absent, Version::ZERO)],
-        checksums: vec![Checksum::of(payload.block(0))],
+        checksums: vec![Checksum::of(proto::ClusterId(1), payload.block(0))],
         payload,
     }
 }

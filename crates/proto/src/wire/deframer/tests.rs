@@ -13,6 +13,8 @@ use crate::views::CommitIndex;
 use crate::watermarks::{Version, Watermarks};
 use proptest::prelude::*;
 
+const CLUSTER: ClusterId = ClusterId(1);
+
 fn version() -> impl Strategy<Value = Version> {
     (0..9u32, any::<u64>()).prop_map(|(e, s)| Version::new(Epoch(e), s))
 }
@@ -68,7 +70,7 @@ fn write_record() -> impl Strategy<Value = (Record, Payload)> {
                 generation: Generation(1),
                 incarnation: Incarnation(4),
                 key: KeyId(0),
-                checksums: Record::checksums_of(&payload),
+                checksums: Record::checksums_of(CLUSTER, &payload),
             };
             (record, payload)
         },
@@ -208,7 +210,7 @@ fn read_done() -> impl Strategy<Value = Reply> {
         let (data, bad) =
             (count_blocks(BlockState::Data), if resync { count_blocks(BlockState::Bad) } else { 0 });
         let payload = Payload::copy_of(&vec![fill; data as usize * BLOCK]);
-        let sums = (0..payload.blocks()).map(|i| Checksum::of(payload.block(i)));
+        let sums = (0..payload.blocks()).map(|i| Checksum::of(CLUSTER, payload.block(i)));
         let checksums = sums.chain((0..bad).map(Checksum)).collect();
         Reply::ReadDone { runs, checksums, payload }
     })
@@ -343,7 +345,7 @@ fn encode(out: &mut Vec<u8>, m: &Message) {
 }
 fn negotiated() -> Deframer {
     let mut d = Deframer::new();
-    d.set_protocol(PROTOCOL_VERSION);
+    d.end_handshake(PROTOCOL_VERSION, CLUSTER);
     d
 }
 /// Feeds `bytes` in pieces, cycling through the given sizes. Returns the messages up to the first error, and
@@ -468,7 +470,7 @@ fn each_invalid_header_field_is_reported() {
         assert_eq!(error_of(&mut negotiated(), &bytes), want);
     }
     let mut later = Deframer::new();
-    later.set_protocol(PROTOCOL_VERSION + 1);
+    later.end_handshake(PROTOCOL_VERSION + 1, CLUSTER);
     assert_eq!(error_of(&mut later, &ping()), FrameError::Version(PROTOCOL_VERSION));
 }
 
@@ -510,7 +512,7 @@ fn a_write_with_a_corrupt_payload_is_rejected() {
         generation: Generation(1),
         incarnation: Incarnation(1),
         key: KeyId(0),
-        checksums: Record::checksums_of(&payload),
+        checksums: Record::checksums_of(CLUSTER, &payload),
     };
     let mut bytes = encoded(Request::Write { record, payload, has_credit: false });
     assert_eq!(bytes.len(), FRAME_HEADER + RECORD_BYTES + BLOCK);

@@ -149,7 +149,7 @@ impl Ancestors {
                 Some(0) => BlockState::Zero,
                 Some(v) => {
                     let block = block_of(v);
-                    checksums.push(Checksum::of(&block));
+                    checksums.push(Checksum::of(crate::world::CLUSTER, &block));
                     if data {
                         bytes.extend(block);
                     }

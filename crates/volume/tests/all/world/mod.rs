@@ -33,6 +33,8 @@ use replica::Drive;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use volume::*;
 
+pub const CLUSTER: proto::ClusterId = proto::ClusterId(1);
+
 /// The branch that the sessions serve.
 pub const BRANCH: BranchId = BranchId(7);
 /// The chunk size of the test volumes, in bytes.
@@ -182,7 +184,7 @@ impl World {
         attached.clean = std::mem::take(&mut self.clean);
         let epoch = attached.epoch;
         #[allow(unused_mut, reason = "only with seeded bugs")]
-        let mut session = Session::new(attached, node, self.now);
+        let mut session = Session::new(attached, CLUSTER, node, self.now);
         #[cfg(feature = "bugs")]
         session.set_bugs(self.bugs);
         let links = self.nodes.keys().map(|&node_id| (node_id, Link::default())).collect();

@@ -406,7 +406,11 @@ impl Drive {
             return vec![ReplyFrame { token, branch: BRANCH, drive, reply }];
         }
         if record.kind == RecordKind::Write {
-            assert_eq!(Record::checksums_of(payload), record.checksums, "the checksums match the payload");
+            assert_eq!(
+                Record::checksums_of(crate::world::CLUSTER, payload),
+                record.checksums,
+                "the checksums match the payload"
+            );
             assert!(record.range.in_one_extent());
             assert_eq!(payload.blocks(), record.range.count as usize);
         }
@@ -455,7 +459,7 @@ impl Drive {
             let state = match &block.payload {
                 _ if block.bad => BlockState::Bad,
                 Some(p) => {
-                    checksums.push(Checksum::of(p.bytes()));
+                    checksums.push(Checksum::of(crate::world::CLUSTER, p.bytes()));
                     bytes.extend_from_slice(p.bytes());
                     BlockState::Data
                 }
