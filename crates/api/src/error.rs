@@ -32,7 +32,8 @@ pub fn not_leader(leader: Option<String>) -> Status {
                 .map_or_else(|| "no leader is known".into(), |l| format!("the leader is at {l}")),
             fix: String::new(),
             leader: Some(leader.unwrap_or_default()),
-            exit_code: 20,
+            // Clients follow a redirect instead of exiting.
+            exit_code: 0,
         },
     )
 }

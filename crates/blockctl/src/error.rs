@@ -6,28 +6,10 @@ use client::control::ControlError;
 use std::fmt;
 use std::io::ErrorKind;
 
+pub use proto::exit;
+
 /// The result of a command.
 pub type Result<T> = std::result::Result<T, CliError>;
-
-/// Exit codes. Scripts rely on them, and metad and blockd send the same numbers in their error details.
-pub mod exit {
-    pub const FAILURE: u8 = 1;
-    pub const USAGE: u8 = 2;
-    pub const NOT_FOUND: u8 = 3;
-    pub const CONFLICT: u8 = 4;
-    pub const STATE: u8 = 5;
-    pub const PERMISSION: u8 = 6;
-    pub const FULL: u8 = 7;
-    pub const PRECONDITION: u8 = 8;
-    pub const UNREACHABLE: u8 = 20;
-    pub const UNKNOWN_OUTCOME: u8 = 21;
-    pub const INTERRUPTED: u8 = 130;
-
-    /// Returns the exit code for an error of the operating system.
-    pub fn for_io(error: &std::io::Error) -> u8 {
-        if error.kind() == std::io::ErrorKind::PermissionDenied { PERMISSION } else { FAILURE }
-    }
-}
 
 /// The error code of a command that was interrupted by a signal.
 pub const INTERRUPTED: u32 = 1931;

@@ -302,7 +302,7 @@ fn classify(status: &Status) -> Failure {
                     cause: format!("metad returned the gRPC status {:?}", status.code()),
                     fix: "use a client of the same version as metad".into(),
                     leader: None,
-                    exit_code: 1,
+                    exit_code: proto::exit::FAILURE.into(),
                 }))
             }
             _ => Failure::OutcomeUnknown(message),

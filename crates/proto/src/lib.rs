@@ -11,7 +11,7 @@
 //! - [`replication`] defines the state that sessions, drives and metad agree on.
 //! - [`wire`] is the data plane between nodes. Read [`message`] first.
 //! - [`control`] is the control plane between a node and metad.
-//! - [`payload`], [`time`], [`collections`] and [`text`] are utilities.
+//! - [`payload`], [`time`], [`collections`], [`text`] and [`exit`] are utilities.
 //!
 //! `docs/internals/protocol.md` specifies the encodings, and `docs/reference/glossary.md` defines the terms.
 #![forbid(unsafe_code)]
@@ -19,6 +19,7 @@
 
 pub mod collections;
 pub mod control;
+pub mod exit;
 pub mod ids;
 pub mod limits;
 pub mod payload;

@@ -4,19 +4,20 @@ use super::mount::MountError;
 use crate::device::DeviceError;
 use crate::tools::format::{FormatError, SuperblockError};
 use api::v1::ErrorDetail;
+use proto::exit;
 use std::io;
 use store::event::Failure;
 use tonic::{Code, Status};
 
 /// Returns the error code (see `docs/reference/errors.md`) and blockctl's exit code.
-fn error_codes(error: &MountError) -> (u32, u32) {
-    const IN_USE: (u32, u32) = (1970, 4);
-    const OCCUPIED: (u32, u32) = (1971, 8);
-    const UNUSABLE: (u32, u32) = (1972, 8);
-    const BROKEN: (u32, u32) = (1973, 1);
+fn error_codes(error: &MountError) -> (u32, u8) {
+    const IN_USE: (u32, u8) = (1970, exit::CONFLICT);
+    const OCCUPIED: (u32, u8) = (1971, exit::PRECONDITION);
+    const UNUSABLE: (u32, u8) = (1972, exit::PRECONDITION);
+    const BROKEN: (u32, u8) = (1973, exit::FAILURE);
     let of_io = |e: &io::Error| match e.kind() {
-        io::ErrorKind::NotFound => (1974, 3),
-        io::ErrorKind::PermissionDenied => (1912, 6),
+        io::ErrorKind::NotFound => (1974, exit::NOT_FOUND),
+        io::ErrorKind::PermissionDenied => (1912, exit::PERMISSION),
         _ => BROKEN,
     };
     let of_device = |e: &DeviceError| match e {
@@ -33,17 +34,17 @@ fn error_codes(error: &MountError) -> (u32, u32) {
         MountError::Io { source, .. }
         | MountError::Format(FormatError::Io { source, .. })
         | MountError::Superblock(SuperblockError::Io { source, .. }) => of_io(source),
-        MountError::Format(FormatError::NoSize { .. }) => (1974, 3),
+        MountError::Format(FormatError::NoSize { .. }) => (1974, exit::NOT_FOUND),
         MountError::Format(FormatError::Occupied { .. }) => OCCUPIED,
         MountError::Format(FormatError::Layout { .. })
         | MountError::Superblock(SuperblockError::Truncated { .. }) => UNUSABLE,
         MountError::Superblock(SuperblockError::Bad { source, .. }) | MountError::Failed { source, .. } => {
             of_failure(source)
         }
-        MountError::Slow { .. } => (1909, 21),
-        MountError::Stopping(_) => (1908, 20),
-        MountError::Removed(_) => (1110, 4),
-        MountError::State(_) => (1930, 1),
+        MountError::Slow { .. } => (1909, exit::UNKNOWN_OUTCOME),
+        MountError::Stopping(_) => (1908, exit::UNREACHABLE),
+        MountError::Removed(_) => (1110, exit::CONFLICT),
+        MountError::State(_) => (1930, exit::FAILURE),
     }
 }
 
@@ -66,7 +67,7 @@ pub fn refusal(error: &MountError) -> Status {
         cause: String::new(),
         fix: fix.into(),
         leader: None,
-        exit_code,
+        exit_code: exit_code.into(),
     };
     api::error::status(Code::FailedPrecondition, &detail)
 }

@@ -4,7 +4,7 @@
 //! cause and a remedy. The texts are in `refusal_text.rs`, and `docs/reference/errors.md` lists the codes.
 
 use crate::api::validate::NameError;
-use proto::{BranchId, ClusterId, DriveId, Epoch, NodeId, VolumeId};
+use proto::{BranchId, ClusterId, DriveId, Epoch, NodeId, VolumeId, exit};
 use serde::{Deserialize, Serialize};
 
 /// The kind of object that a refusal is about.
@@ -200,30 +200,6 @@ pub enum AdminRefusal {
     TrashedHasClones { name: String, clones: Vec<String> },
 }
 
-/// The exit codes of `blockctl`. See `docs/reference/errors.md`.
-pub mod exit {
-    /// The operation failed, and may succeed if it is retried.
-    pub const FAILURE: u8 = 1;
-    /// An argument is invalid.
-    pub const USAGE: u8 = 2;
-    /// The object does not exist.
-    pub const NOT_FOUND: u8 = 3;
-    /// The object already exists, or was modified concurrently.
-    pub const EXISTS: u8 = 4;
-    /// The object's current state does not allow the operation.
-    pub const STATE: u8 = 5;
-    /// A token is wrong, or the object is protected.
-    pub const PERMISSION: u8 = 6;
-    /// A capacity limit or quota has been reached.
-    pub const FULL: u8 = 7;
-    /// The cluster does not meet a precondition, such as having enough nodes.
-    pub const PRECONDITION: u8 = 8;
-    /// No metad leader could be reached.
-    pub const UNREACHABLE: u8 = 20;
-    /// The request may or may not have been executed.
-    pub const UNKNOWN_OUTCOME: u8 = 21;
-}
-
 impl AdminRefusal {
     /// Returns the stable error code, which is displayed like `E1203`.
     pub fn code(&self) -> u16 {
@@ -309,7 +285,7 @@ impl AdminRefusal {
             | AdminRefusal::DriveRemoved { .. }
             | AdminRefusal::NodeIdentityMismatch { .. }
             | AdminRefusal::SnapshotChanged { .. }
-            | AdminRefusal::Changed { .. } => exit::EXISTS,
+            | AdminRefusal::Changed { .. } => exit::CONFLICT,
             AdminRefusal::HoldsReplicas { .. }
             | AdminRefusal::NotDrained { .. }
             | AdminRefusal::HoldsSessions { .. }

@@ -45,7 +45,8 @@ pub struct Backups {
 
 fn refuse(code: u32, message: &str, cause: &str, fix: &str) -> Status {
     let (message, cause, fix) = (message.into(), cause.into(), fix.into());
-    let detail = ErrorDetail { code, message, cause, fix, leader: None, exit_code: 8 };
+    let detail =
+        ErrorDetail { code, message, cause, fix, leader: None, exit_code: proto::exit::PRECONDITION.into() };
     api::error::status(Code::FailedPrecondition, &detail)
 }
 

@@ -18,7 +18,7 @@ use api::v1::{self, Done, ErrorDetail};
 use daemon::wall_ms;
 use meta::admin::ShrinkOptions;
 use meta::{AdminRefusal, AdminRequest, AdminResponse, Class};
-use proto::{BranchId, ChunkIndex, ClusterId, DriveId, JobId, NodeId};
+use proto::{BranchId, ChunkIndex, ClusterId, DriveId, JobId, NodeId, exit};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -39,11 +39,10 @@ const CHUNKS_MAX: u32 = 1 << 17;
 
 /// Converts a refusal into a gRPC status with an `ErrorDetail`.
 pub fn refused(refusal: &AdminRefusal) -> Status {
-    use meta::refusal::exit;
     let code = match refusal.exit_code() {
         exit::USAGE => Code::InvalidArgument,
         exit::NOT_FOUND => Code::NotFound,
-        exit::EXISTS => Code::AlreadyExists,
+        exit::CONFLICT => Code::AlreadyExists,
         exit::PERMISSION => Code::PermissionDenied,
         exit::FULL => Code::ResourceExhausted,
         exit::UNKNOWN_OUTCOME => Code::Unknown,
@@ -445,7 +444,7 @@ impl ClusterService for ClusterRpc {
                 cause: "the valid states are ready, healthy, attached, detached and deleted".into(),
                 fix: format!("blockctl volume wait {} --state healthy", args.name),
                 leader: None,
-                exit_code: 2,
+                exit_code: exit::USAGE.into(),
             };
             api::error::status(Code::InvalidArgument, &detail)
         })?;

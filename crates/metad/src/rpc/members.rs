@@ -13,6 +13,7 @@ use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::{ErrorDetail, HealthCheck, MetadInfo, MetadMember, MetadRequest};
 use openraft::error::{ClientWriteError, InitializeError, RaftError};
 use openraft::{BasicNode, ChangeMembers, ServerState};
+use proto::exit;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
@@ -38,13 +39,13 @@ pub struct Members {
     pub peer_timeout: Duration,
 }
 
-fn refuse(status: Code, code: u32, exit_code: u32, message: String, cause: &str, fix: &str) -> Status {
-    let (cause, fix) = (cause.into(), fix.into());
+fn refuse(status: Code, code: u32, exit: u8, message: String, cause: &str, fix: &str) -> Status {
+    let (cause, fix, exit_code) = (cause.into(), fix.into(), exit.into());
     api::error::status(status, &ErrorDetail { code, message, cause, fix, leader: None, exit_code })
 }
 
 fn wrong_metad(text: String, cause: &str) -> Status {
-    refuse(Code::FailedPrecondition, 1904, 8, text, cause, "blockctl cluster status")
+    refuse(Code::FailedPrecondition, 1904, exit::PRECONDITION, text, cause, "blockctl cluster status")
 }
 
 fn check_address(id: MetadId, address: &str) -> Result<(), Status> {
@@ -56,7 +57,7 @@ fn check_address(id: MetadId, address: &str) -> Result<(), Status> {
     Err(refuse(
         Code::InvalidArgument,
         1913,
-        2,
+        exit::USAGE,
         text,
         "the other metads must be able to connect to this address",
         fix,
@@ -76,7 +77,7 @@ fn index_members(members: &[MetadMember]) -> Result<BTreeMap<MetadId, BasicNode>
             return Err(refuse(
                 Code::InvalidArgument,
                 1913,
-                2,
+                exit::USAGE,
                 text,
                 cause,
                 "list each member once, as ID=HOST:PORT",
@@ -185,7 +186,7 @@ impl Members {
             refuse(
                 Code::Unavailable,
                 1902,
-                20,
+                exit::UNREACHABLE,
                 text.into(),
                 "a majority of the members must respond",
                 "blockctl cluster status",
@@ -251,7 +252,14 @@ impl Members {
         let channel = channel(address).map_err(|e| Status::invalid_argument(e.to_string()))?;
         let unreachable = |e: Status| {
             let text = format!("metad {id} is not responding at {address}");
-            refuse(Code::FailedPrecondition, 1903, 8, text, e.message(), "start that metad and check its log")
+            refuse(
+                Code::FailedPrecondition,
+                1903,
+                exit::PRECONDITION,
+                text,
+                e.message(),
+                "start that metad and check its log",
+            )
         };
         let mut client = ClusterServiceClient::new(channel);
         let info = tokio::time::timeout(VERIFY_TIMEOUT, client.metad(MetadRequest {})).await;
@@ -280,7 +288,7 @@ impl Members {
             return Err(refuse(
                 Code::NotFound,
                 1905,
-                3,
+                exit::NOT_FOUND,
                 text,
                 "it is not a member of the Raft group",
                 "blockctl cluster status",
@@ -292,7 +300,7 @@ impl Members {
                 return Err(refuse(
                     Code::FailedPrecondition,
                     1906,
-                    8,
+                    exit::PRECONDITION,
                     text,
                     "a cluster needs at least one metad",
                     "add another metad first: blockctl cluster join",
@@ -304,7 +312,7 @@ impl Members {
                 let text = format!("cannot remove metad {id}: the remaining metads would have no quorum");
                 let cause = format!("no response from metad {}", ids.join(" and "));
                 let fix = "start the unresponsive metad, or remove it first if it is permanently lost";
-                return Err(refuse(Code::FailedPrecondition, 1914, 8, text, &cause, fix));
+                return Err(refuse(Code::FailedPrecondition, 1914, exit::PRECONDITION, text, &cause, fix));
             }
             self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await
         } else {
@@ -326,7 +334,7 @@ impl Members {
                 refuse(
                     Code::FailedPrecondition,
                     1907,
-                    5,
+                    exit::STATE,
                     text,
                     &e.to_string(),
                     "retry when the other membership change has finished",
