@@ -19,7 +19,7 @@ pub struct Context {
     /// [default: the environment variable `BLOCKD_ENDPOINT`, or else 127.0.0.1:7400]
     #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
     endpoint: Vec<String>,
-    /// Output format.
+    /// Format of results, and of errors on standard error.
     #[arg(long, global = true, value_enum, default_value_t)]
     pub format: Format,
     /// Do not ask for confirmation before destructive actions.

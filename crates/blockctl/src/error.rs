@@ -2,7 +2,9 @@
 //!
 //! Every error code must have an entry in [`crate::catalog`]. A test there checks this.
 
+use crate::output::Format;
 use client::control::ControlError;
+use serde_json::json;
 use std::fmt;
 use std::io::ErrorKind;
 
@@ -62,6 +64,20 @@ impl CliError {
         CliError::new(1920, exit::USAGE, message).fix(fix)
     }
 
+    /// Returns the error as it is written to stderr, without a final newline. JSON takes one line, so that a
+    /// script can tell it from progress reports before it.
+    pub fn render(&self, format: Format) -> String {
+        let json = json!({
+            "schema": "error/1", "code": format!("E{}", self.code), "message": self.message,
+            "cause": self.cause, "remedy": self.fix, "exit_code": self.exit,
+        });
+        match format {
+            Format::Table => self.to_string(),
+            Format::Json => json.to_string(),
+            Format::Yaml => serde_saphyr::to_string(&json).expect("JSON values serialize").trim_end().into(),
+        }
+    }
+
     /// Returns the error for Ctrl-C or SIGTERM.
     pub fn interrupted() -> CliError {
         CliError::new(INTERRUPTED, exit::INTERRUPTED, "interrupted")
@@ -88,6 +104,19 @@ impl fmt::Display for CliError {
             .iter()
             .filter(|(_, text)| !text.is_empty())
             .try_for_each(|(label, text)| write!(f, "\n{label}: {text}"))
+    }
+}
+
+impl From<clap::Error> for CliError {
+    fn from(error: clap::Error) -> CliError {
+        let fix = "add --help to the command to see its arguments and examples";
+        if error.kind() == clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
+            return CliError::usage("a command is missing", fix);
+        }
+        // The first paragraph is the problem. Tips and the usage follow.
+        let text = error.to_string();
+        let problem = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
+        CliError::usage(problem.split_whitespace().collect::<Vec<_>>().join(" "), fix)
     }
 }
 

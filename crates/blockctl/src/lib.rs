@@ -44,25 +44,38 @@ mod values;
 
 use clap::Parser;
 use commands::Cli;
+use error::CliError;
+use output::Format;
 use std::io::Write;
 use std::process::ExitCode;
 
 /// Runs `blockctl` with the arguments of this process and returns its exit code.
 #[must_use]
 pub fn main() -> ExitCode {
-    // clap prints help and usage errors itself, and exits with 0 or 2.
-    let Cli { context, command } = Cli::parse();
+    let Cli { context, command } = match Cli::try_parse() {
+        Ok(cli) => cli,
+        Err(error) => {
+            let args: Vec<String> = std::env::args_os().map(|arg| arg.to_string_lossy().into()).collect();
+            let format = Format::requested_by(&args);
+            if format == Format::Table || !error.use_stderr() {
+                error.exit();
+            }
+            return fail(&error.into(), format);
+        }
+    };
     match command.run(&context) {
         Ok(output) => {
             // A closed pipe, as in `blockctl .. | head`, is not a failure.
             let _ = std::io::stdout().write_all(output.render(context.format).as_bytes());
             ExitCode::from(output.exit)
         }
-        Err(error) => {
-            eprintln!("{error}");
-            ExitCode::from(error.exit)
-        }
+        Err(error) => fail(&error, context.format),
     }
+}
+
+fn fail(error: &CliError, format: Format) -> ExitCode {
+    eprintln!("{}", error.render(format));
+    ExitCode::from(error.exit)
 }
 
 /// Parses a command line, starting with the program name, without running it. The fuzzer uses this.

@@ -18,6 +18,15 @@ pub enum Format {
     Yaml,
 }
 
+impl Format {
+    /// Finds the value of `--format` in a command line that could not be parsed.
+    pub fn requested_by(args: &[String]) -> Format {
+        let words = args.iter().take_while(|arg| *arg != "--").flat_map(|arg| arg.splitn(2, '='));
+        let value = words.skip_while(|word| *word != "--format").nth(1);
+        value.and_then(|value| clap::ValueEnum::from_str(value, false).ok()).unwrap_or_default()
+    }
+}
+
 /// The result of a command that ran to its end.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Output {

@@ -93,3 +93,22 @@ fn a_missing_admin_socket_is_reported_with_its_cause() {
         output_text(&output)
     );
 }
+
+#[test]
+fn errors_and_usage_errors_are_json_if_requested() {
+    let dir = tempfile::tempdir().unwrap();
+    for (line, code, exit, phrase) in [
+        ("--format json volume list", "E1951", 3, "cluster"),
+        ("volume create a --format json", "E1920", 2, "--size"),
+        ("volume create a --size many --format=json", "E1920", 2, "many"),
+        ("--format json volume frobnicate", "E1920", 2, "frobnicate"),
+        ("--format json volume", "E1920", 2, "command"),
+    ] {
+        let output = blockctl(dir.path(), &line.split(' ').collect::<Vec<_>>());
+        let error: serde_json::Value = serde_json::from_slice(&output.stderr).unwrap();
+        assert_eq!((error["code"].as_str(), output.status.code()), (Some(code), Some(exit)), "{line}");
+        assert!(error["message"].as_str().unwrap().contains(phrase), "{error}");
+        assert!(!error["remedy"].as_str().unwrap().is_empty() && output.stdout.is_empty(), "{error}");
+    }
+    assert!(blockctl(dir.path(), &["--format", "json", "--help"]).status.success());
+}
