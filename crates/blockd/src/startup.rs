@@ -72,7 +72,7 @@ pub fn run<C: StateMachine>(
     let listeners = bind_listeners(config, &state)?;
     tracing::info!(
         version = crate::VERSION,
-        node = %identity.node,
+        node_id = identity.node.0,
         cluster = format_cluster(identity.cluster),
         process = state.process.0,
         data_address = %data.address,

@@ -2,11 +2,14 @@
 //!
 //! Each log statement has its own rate limit, so a flood of one message cannot hide the others. The next line
 //! that a statement emits reports the number of dropped lines in the field `suppressed`.
+//!
+//! A node ID that is logged with `%` in the field `node` or `peer` is replaced by the node's name, once
+//! [`set_node_names`] has supplied it.
 
 use crate::LogFormat;
 use crate::log_rotation::Stderr;
 use chrono::{DateTime, SecondsFormat};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
 use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -19,6 +22,16 @@ use tracing_subscriber::{EnvFilter, Layer, Registry, reload};
 const BURST: u32 = 20;
 /// Sustained number of lines per second for one log statement.
 const PER_SECOND: u32 = 5;
+
+/// The names of the cluster's nodes, by their displayed IDs.
+static NODE_NAMES: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
+
+/// Sets the names under which nodes appear in the log. Each item is a displayed ID, such as `n2`, and a name.
+pub fn set_node_names(names: impl IntoIterator<Item = (String, String)>) {
+    if let Ok(mut known) = NODE_NAMES.lock() {
+        *known = names.into_iter().collect();
+    }
+}
 
 /// A handle that changes the log filter of the running process.
 #[derive(Clone)]
@@ -116,7 +129,9 @@ impl Visit for Fields {
         self.push(field, value.to_string());
     }
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
-        self.push(field, format!("{value:?}"));
+        let value = format!("{value:?}");
+        let names = matches!(field.name(), "node" | "peer").then(|| NODE_NAMES.lock().ok()).flatten();
+        self.push(field, names.and_then(|names| names.get(&value).cloned()).unwrap_or(value));
     }
 }
 

@@ -344,7 +344,8 @@ impl Task {
     fn push(&mut self, node: NodeId, update: WatchUpdate) {
         let Some(watch) = self.watches.get(&node) else { return };
         if let Err(mpsc::error::TrySendError::Full(_)) = watch.updates.try_send(update) {
-            tracing::warn!(node = %node, "closing the watch stream of a node that is not reading it");
+            let name = self.state.node_name(node);
+            tracing::warn!(node = name, "closing the watch stream of a node that is not reading it");
             let number = watch.number;
             let _ = self.calls.send(DriverCall::WatchClosed { node, number });
         }

@@ -3,7 +3,7 @@
 use super::job::DrainOptions;
 use crate::context::Context;
 use crate::error::Result;
-use crate::output::{Output, approximate_duration, details, drive_id, lasting, list, table};
+use crate::output::{Output, approximate_duration, count, details, drive_id, lasting, list, table};
 use api::v1;
 use client::control::{Rpc, request_id};
 use proto::text::format_size;
@@ -111,7 +111,6 @@ async fn list_nodes(context: &Context) -> Result<Output> {
     let nodes = context.control()?.call(v1::ListNodesRequest {}, Rpc::list_nodes).await?.nodes;
     let rows = nodes.iter().map(|node| {
         [
-            format!("n{}", node.id),
             node.name.clone(),
             state(node).into(),
             node.drives.len().to_string(),
@@ -121,7 +120,7 @@ async fn list_nodes(context: &Context) -> Result<Output> {
             format_size(node.capacity),
         ]
     });
-    let text = table(&["ID", "NAME", "STATE", "DRIVES", "REPLICAS", "SESSIONS", "USED", "CAPACITY"], rows);
+    let text = table(&["NAME", "STATE", "DRIVES", "REPLICAS", "SESSIONS", "USED", "CAPACITY"], rows);
     Ok(Output::new("node.list/1", json!({"nodes": Value::from_iter(nodes.iter().map(to_json))}), text))
 }
 
@@ -129,10 +128,13 @@ async fn show(context: &Context, node: String) -> Result<Output> {
     let node = context.control()?.call(v1::ShowNodeRequest { node }, Rpc::show_node).await?;
     let flapping = node.held_out_ms.map(|ms| {
         let delay = approximate_duration(ms.div_ceil(1000));
-        format!("went down {} times in a row; counts as up in {delay} if it stays reachable", node.flap_count)
+        format!(
+            "went down {} in a row; counts as up in {delay} if it stays reachable",
+            count(node.flap_count, "time")
+        )
     });
     let text = details(&[
-        ("Node", format!("{} (n{})", node.name, node.id)),
+        ("Node", node.name.clone()),
         ("State", format!("{}{}", state(&node), lasting(node.down_since_ms))),
         ("Flapping", flapping.unwrap_or_default()),
         ("Zone", node.zone.clone()),
@@ -187,7 +189,7 @@ async fn add(context: &Context, name: String, zone: String) -> Result<Output> {
     let members = status.metad.unwrap_or_default().members;
     let metads: Vec<String> = members.into_iter().map(|member| member.address).collect();
     let text = format!(
-        "Added node {name} as n{id}. Put these lines in its blockd.toml:\n\n\
+        "Added node {name}. Put these lines in its blockd.toml:\n\n\
          node_id = {id}\nname = \"{name}\"\ncluster = \"{cluster}\"\nmetad = {metads:?}"
     );
     Ok(Output::new("node.add/1", json!({"id": id, "name": name, "cluster": cluster, "metad": metads}), text))

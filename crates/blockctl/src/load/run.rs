@@ -155,7 +155,10 @@ impl std::fmt::Display for Report {
             ("Write latency", format!("p50 {p50}, p99 {p99}, max {max}")),
             ("Slowest request", longest),
             ("Longest stall", format!("{gap}, ending at {gap_end}")),
-            ("Errors", format!("{errors} ({unknown} writes with unknown outcome, {reconnects} reconnects)")),
+            (
+                "Errors",
+                format!("{errors} (writes with unknown outcome: {unknown}, reconnects: {reconnects})"),
+            ),
             ("First error", self.first_error.clone().unwrap_or_default()),
             ("Connection lost", self.connection_error.clone().unwrap_or_default()),
         ]))

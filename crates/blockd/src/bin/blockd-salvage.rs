@@ -148,5 +148,5 @@ fn describe_branch(branch: &Branch) -> Value {
 
 /// Names the drives that hold in-sync replicas of the branch but were not read.
 fn missing(branch: &Branch) -> Vec<String> {
-    branch.missing.iter().map(|(node, drive)| format!("{drive} of {node}")).collect()
+    branch.missing.iter().map(|(node, drive)| format!("{drive} (node ID {})", node.0)).collect()
 }

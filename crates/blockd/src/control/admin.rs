@@ -128,10 +128,11 @@ impl BlockdAdmin for Admin {
             address: n.address.clone(),
             connected: snapshot.reaches.contains(&n.node),
         });
+        let listed = snapshot.nodes.iter().find(|n| n.node == self.member.node);
         let metad = self.member.metad.last_response();
         Ok(Response::new(BlockdStatus {
             node: self.member.node.0,
-            name: self.info.name.clone(),
+            name: listed.map_or(&self.info.name, |node| &node.name).clone(),
             cluster: self.member.cluster.0.to_be_bytes().to_vec(),
             process: self.member.process.0,
             data_address: self.info.data_address.clone(),

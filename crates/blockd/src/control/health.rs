@@ -159,8 +159,8 @@ pub fn problems(member: &Member, status: &Status) -> Vec<String> {
             let (volume, exports, requests) =
                 (&attachment.volume, attachment.exports, attachment.queued_requests);
             format!(
-                "volume {volume} has been waiting to attach for {age} ({exports} exports, {requests} \
-             requests blocked): {}",
+                "volume {volume} has been waiting to attach for {age} (exports: {exports}, blocked \
+                 requests: {requests}): {}",
                 attachment.reason
             )
         });

@@ -139,8 +139,9 @@ impl Member {
         };
         let count = drives.len();
         match self.metad.register(&RegisterRequest { drives, ..self.registration.clone() }).await {
-            Ok(_) => {
-                tracing::info!(drives = count, "registered with metad");
+            Ok(response) => {
+                self.shard.send(ToShard::NodeName(response.name.clone()));
+                tracing::info!(node = response.name, drives = count, "registered with metad");
                 locked(&self.snapshot).refused = None;
                 self.registered.send_replace(Some(added));
                 Duration::ZERO
@@ -207,6 +208,9 @@ impl Member {
         match postcard::from_bytes::<WatchUpdate>(bytes) {
             Ok(update) => {
                 if let WatchUpdate::Nodes(nodes) = &update {
+                    daemon::logging::set_node_names(
+                        nodes.iter().map(|n| (n.node.to_string(), n.name.clone())),
+                    );
                     locked(&self.snapshot).nodes.clone_from(nodes);
                 }
                 self.shard.send(ToShard::Watch(update));

@@ -111,6 +111,8 @@ pub enum ToShard {
         /// metad's response.
         response: MetaResponse,
     },
+    /// The name under which metad knows this node. It may differ from the configured one.
+    NodeName(String),
     /// An update from metad's watch stream.
     Watch(WatchUpdate),
     /// The response to [`ToControl::Volumes`].

@@ -363,6 +363,7 @@ impl<C: StateMachine> Shard<C> {
     fn handle_message(&mut self, now: Time, message: ToShard) {
         match message {
             ToShard::Meta { token, response } => self.deliver(now, Event::Meta { token, response }),
+            ToShard::NodeName(name) => self.exports.node = name,
             ToShard::Watch(update) => self.deliver(now, Event::Watch(update)),
             ToShard::Volumes { query, response } => {
                 self.exports.volumes_resolved(query, response);

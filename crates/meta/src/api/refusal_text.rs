@@ -28,7 +28,7 @@ impl AdminRefusal {
                 format!("Cannot remove {} {name}: it is in use", noun.as_str())
             }
             AdminRefusal::HoldsSessions { name, sessions } => {
-                format!("Cannot remove node {name}: it holds {sessions} sessions")
+                format!("Cannot remove node {name}: it holds {}", counted(sessions, "session"))
             }
             AdminRefusal::NodeUp { name } => format!("Cannot remove node {name}: it is up"),
             AdminRefusal::DriveOnOtherNode { drive, name, .. } => {
@@ -42,10 +42,13 @@ impl AdminRefusal {
                 format!("The process at {address} is not node {name}, which is registered at {known}")
             }
             AdminRefusal::ClusterMismatch { node, reported: Some(reported), cluster } => {
-                format!("Node {node} belongs to cluster {:032x}, not to {:032x}", reported.0, cluster.0)
+                format!(
+                    "The node with ID {} belongs to cluster {:032x}, not to {:032x}",
+                    node.0, reported.0, cluster.0
+                )
             }
             AdminRefusal::ClusterMismatch { node, reported: None, cluster } => {
-                format!("Node {node} has no cluster ID; this cluster is {:032x}", cluster.0)
+                format!("The node with ID {} has no cluster ID; this cluster is {:032x}", node.0, cluster.0)
             }
             AdminRefusal::SealBusy { name } => format!("Another snapshot of volume {name} is in progress"),
             AdminRefusal::SealAborted { names } => {
@@ -134,7 +137,7 @@ impl AdminRefusal {
             }
             AdminRefusal::Changed { name } => format!("Volume {name} was modified concurrently"),
             AdminRefusal::TooFewDomains { need, have, .. } => {
-                format!("{need} copies need {need} nodes with a usable drive; available: {have}")
+                format!("The volume needs {} with a usable drive; available: {have}", counted(need, "node"))
             }
             AdminRefusal::PlacementOutdated => "A drive chosen for the volume is no longer usable".into(),
             AdminRefusal::BadCopies { copies, .. } => format!("Invalid number of copies: {copies}"),
@@ -165,9 +168,7 @@ impl AdminRefusal {
             AdminRefusal::NotDrained { .. } => "it must be drained first".into(),
             AdminRefusal::HoldsSessions { .. } => "volumes are attached on the node".into(),
             AdminRefusal::NodeUp { .. } => "a running node would keep serving after its removal".into(),
-            AdminRefusal::DriveOnOtherNode { node, .. } => {
-                format!("it was added on node {node}, and drives cannot move between nodes")
-            }
+            AdminRefusal::DriveOnOtherNode { .. } => "drives cannot move between nodes".into(),
             AdminRefusal::DriveRemoved { .. } => "its replicas were moved to other drives".into(),
             AdminRefusal::RolledBackDrive { .. } => {
                 "its mount history lacks the last mount that metad recorded, so its replicas cannot \
@@ -224,10 +225,10 @@ impl AdminRefusal {
                 "the quota counts both manual snapshots and those that policies retain".into()
             }
             AdminRefusal::QuotaFull { manual, reserved: 0, .. } => {
-                format!("it has {manual} manual snapshots")
+                format!("it has {}", counted(manual, "manual snapshot"))
             }
             AdminRefusal::QuotaFull { manual, reserved, .. } => {
-                format!("it has {manual} manual snapshots, and {reserved} are reserved for its policies")
+                format!("it has {}, and its policies reserve {reserved}", counted(manual, "manual snapshot"))
             }
             AdminRefusal::PolicyInUse { volumes, .. } => {
                 format!("the policy is still attached to {}", volumes.join(", "))
@@ -267,8 +268,9 @@ impl AdminRefusal {
             AdminRefusal::Changed { .. } => "another request changed it first".into(),
             AdminRefusal::TooFewDomains { nodes, full, .. } => {
                 format!(
-                    "the cluster has {nodes} nodes, and the others are down, draining or have no \
-                     usable drive; drives that are full or accept no more replicas: {full}"
+                    "the cluster has {}; a node does not count if it is down, draining or has no usable \
+                     drive; drives that are full or accept no more replicas: {full}",
+                    counted(nodes, "node")
                 )
             }
             AdminRefusal::PlacementOutdated => {

@@ -413,7 +413,7 @@ pub struct JobView {
     pub job: JobId,
     /// One of `flatten`, `shrink`, `drain` and `balance`.
     pub kind: String,
-    /// The object that the job works on, such as `volume web`, `node n3` or `all drives`.
+    /// The object that the job works on, such as `volume web`, `node pve3` or `all drives`.
     pub target: String,
     /// One of `running`, `done`, `cancelled`, `aborted` and `failed`.
     pub state: String,

@@ -10,7 +10,7 @@ use crate::state::rows::Key;
 use crate::state::settings::format_ms;
 use proto::control::{ChangeCause, SessionKind};
 use proto::text::{format_date, format_size};
-use proto::{BranchId, DriveId, Epoch, NodeId};
+use proto::{BranchId, DriveId, Epoch};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -39,22 +39,22 @@ pub enum Severity {
 
 /// An event. The `Display` implementation gives the message and shows the meaning of each field.
 ///
-/// `name` is the name that the object had at the time. `forced` holds the administrator's reason. Variants
-/// are stored by position, so new ones go at the end.
+/// Objects, including nodes, are given by the names that they had at the time. `forced` holds the
+/// administrator's reason. Variants are stored by position, so new ones go at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the `Display` implementation describes each variant")]
 pub enum EventKind {
     ClusterCreated { name: String },
     SettingChanged { key: String, value: String },
-    NodeAdded { node: NodeId, name: String },
-    NodeRemoved { node: NodeId, name: String },
-    NodeDown { node: NodeId, name: String, cause: DownCause },
-    NodeUp { node: NodeId, name: String, down_ms: u64 },
-    NodeDrain { node: NodeId, name: String, drain: bool },
-    DriveAdded { drive: DriveId, node: NodeId },
-    DriveDown { drive: DriveId, node: NodeId },
-    DriveUp { drive: DriveId, node: NodeId, down_ms: u64 },
-    DriveRolledBack { drive: DriveId, node: NodeId, stale: u32, last: u32 },
+    NodeAdded { name: String },
+    NodeRemoved { name: String },
+    NodeDown { name: String, cause: DownCause },
+    NodeUp { name: String, down_ms: u64 },
+    NodeDrain { name: String, drain: bool },
+    DriveAdded { drive: DriveId, node: String },
+    DriveDown { drive: DriveId, node: String },
+    DriveUp { drive: DriveId, node: String, down_ms: u64 },
+    DriveRolledBack { drive: DriveId, node: String, stale: u32, last: u32 },
     DriveRetired { drive: DriveId, retire: bool },
     DriveRemoved { drive: DriveId },
     VolumeCreated { name: String, size: u64 },
@@ -63,7 +63,7 @@ pub enum EventKind {
     VolumeRenamed { from: String, to: String },
     VolumeResized { name: String, from: u64, to: u64 },
     VolumeClassChanged { name: String },
-    Attached { name: String, node: NodeId, epoch: Epoch, kind: SessionKind, forced: bool },
+    Attached { name: String, node: String, epoch: Epoch, kind: SessionKind, forced: bool },
     Detached { name: String, epoch: Epoch, clean: bool },
     Released { name: String, epoch: Epoch },
     Stale { branch: BranchId, name: String, drive: DriveId, chunks: u32, cause: ChangeCause },
@@ -87,7 +87,7 @@ pub enum EventKind {
     PolicyPruned { names: Vec<String> },
     QuotaSet { name: String, max: Option<u32> },
     Shrinking { name: String, from: u64, to: u64, discard: bool },
-    DriveUsage { drive: DriveId, node: NodeId, fill: Option<Fill>, percent: u8 },
+    DriveUsage { drive: DriveId, node: String, fill: Option<Fill>, percent: u8 },
     Drained { of: String },
     Balanced,
     BadBlocks { name: String, drive: DriveId, found: u64, repaired: u64 },
@@ -98,8 +98,8 @@ pub enum EventKind {
     Discarded { name: String, branch: BranchId },
     DriveLost { drive: DriveId },
     LossAccepted { name: String, reason: String },
-    MigrationAllowed { name: String, from: NodeId, to: NodeId, force: Option<String> },
-    HandedOver { name: String, from: NodeId, to: NodeId },
+    MigrationAllowed { name: String, from: String, to: String, force: Option<String> },
+    HandedOver { name: String, from: String, to: String },
 }
 
 impl EventKind {
@@ -200,19 +200,19 @@ impl fmt::Display for EventKind {
         match self {
             EventKind::ClusterCreated { name } => write!(f, "Created cluster {name}"),
             EventKind::SettingChanged { key, value } => write!(f, "Set {key} to {value}"),
-            EventKind::NodeAdded { node, name } => write!(f, "Added node {name} ({node})"),
-            EventKind::NodeRemoved { node, name } => write!(f, "Removed node {name} ({node})"),
-            EventKind::NodeDown { node, name, cause: DownCause::NoHeartbeat } => {
-                write!(f, "Node {name} ({node}) is down: no heartbeat")
+            EventKind::NodeAdded { name } => write!(f, "Added node {name}"),
+            EventKind::NodeRemoved { name } => write!(f, "Removed node {name}"),
+            EventKind::NodeDown { name, cause: DownCause::NoHeartbeat } => {
+                write!(f, "Node {name} is down: no heartbeat")
             }
-            EventKind::NodeDown { node, name, cause: DownCause::Isolated } => {
-                write!(f, "Node {name} ({node}) is down: it reaches fewer than half of its peers")
+            EventKind::NodeDown { name, cause: DownCause::Isolated } => {
+                write!(f, "Node {name} is down: it reaches fewer than half of its peers")
             }
-            EventKind::NodeUp { node, name, down_ms } => {
-                write!(f, "Node {name} ({node}) is up after {}", format_ms(*down_ms))
+            EventKind::NodeUp { name, down_ms } => {
+                write!(f, "Node {name} is up after {}", format_ms(*down_ms))
             }
-            EventKind::NodeDrain { name, drain: true, .. } => write!(f, "Draining node {name}"),
-            EventKind::NodeDrain { name, drain: false, .. } => {
+            EventKind::NodeDrain { name, drain: true } => write!(f, "Draining node {name}"),
+            EventKind::NodeDrain { name, drain: false } => {
                 write!(f, "Node {name} accepts replicas again")
             }
             EventKind::DriveAdded { drive, node } => write!(f, "Added drive {drive} on node {node}"),
@@ -286,8 +286,9 @@ impl fmt::Display for EventKind {
             ),
             EventKind::BlocksLost { name, blocks, first } => write!(
                 f,
-                "Volume {name}: {blocks} blocks are corrupt on every replica, starting at byte \
-                 {first}; reads fail until the blocks are overwritten"
+                "Volume {name}: no replica has an intact copy of {}, starting at byte {first}; reads \
+                 there fail until the data is overwritten",
+                counted(blocks, "block")
             ),
             EventKind::Attached { name, node, epoch, kind, forced } => {
                 let action = match kind {
@@ -338,9 +339,9 @@ impl fmt::Display for EventKind {
                 write!(f, "Discarded the found replicas of volume {name} ({branch})")
             }
             EventKind::DriveLost { drive } => write!(f, "Marked drive {drive} as permanently lost"),
-            EventKind::SnapshotSealed { names } => write!(f, "Created snapshot {}", names.join(", ")),
+            EventKind::SnapshotSealed { names } => write!(f, "Created {}", snapshots(names)),
             EventKind::SealAborted { names } => {
-                write!(f, "Aborted snapshot {}: writes were not flushed in time", names.join(", "))
+                write!(f, "Aborted {}: writes were not flushed in time", snapshots(names))
             }
             EventKind::SnapshotDeleted { name } => write!(f, "Deleted snapshot {name}"),
             EventKind::SnapshotRenamed { from, to } => write!(f, "Renamed snapshot {from} to {to}"),
@@ -360,7 +361,7 @@ impl fmt::Display for EventKind {
                 write!(f, "Detached policy {policy} from volume {name}")
             }
             EventKind::PolicyPruned { names } => {
-                write!(f, "Deleted snapshot {}: expired by its policy", names.join(", "))
+                write!(f, "Deleted {}: expired by policy", snapshots(names))
             }
             EventKind::QuotaSet { name, max: Some(max) } => {
                 write!(f, "Set the snapshot quota of volume {name} to {max}")
@@ -392,6 +393,11 @@ impl fmt::Display for EventKind {
             }
         }
     }
+}
+
+/// Formats names as `snapshot v@a` or `snapshots v@a, w@a`.
+fn snapshots(names: &[String]) -> String {
+    format!("snapshot{} {}", if names.len() == 1 { "" } else { "s" }, names.join(", "))
 }
 
 /// Describes why a replica was marked stale.

@@ -140,11 +140,8 @@ impl Attachment {
         let local = match &self.phase {
             Phase::Attaching(attaching) => return attaching.timeout_error(),
             Phase::Snapshot(_) => return ExportError::MetadUnavailable,
-            Phase::Remote(remote) => {
-                return ExportError::Timeout(format!(
-                    "it is now in use by a guest on node {}",
-                    remote.holder()
-                ));
+            Phase::Remote(_) => {
+                return ExportError::Timeout("it is now in use by a guest on another node".into());
             }
             Phase::Session(local) => local,
         };

@@ -101,7 +101,7 @@ fn format_orphans(drives: &[v1::Orphans], found: &[v1::FoundVolume]) -> Output {
     }
     let drives = Value::from_iter(drives.iter().map(|drive| {
         json!({
-            "drive": drive_id(drive.drive), "node": format!("n{}", drive.node), "node_name": drive.node_name,
+            "drive": drive_id(drive.drive), "node": drive.node_name, "node_id": drive.node,
             "state": drive.state, "down_since_ms": drive.down_since_ms, "to_erase": drive.to_erase,
             "unknown": drive.unknown,
         })

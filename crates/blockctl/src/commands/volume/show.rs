@@ -33,15 +33,15 @@ impl List {
         let names = NodeNames::fetch(&control).await?;
         let (mut rows, mut json) = (Vec::new(), Vec::new());
         for volume in volumes {
-            let node = (volume.attached_node != 0).then(|| format!("n{}", volume.attached_node));
+            let node = (volume.attached_node != 0).then(|| names.get(volume.attached_node));
             json.push(json!({
                 "name": volume.name, "id": volume.id, "branch": volume.branch, "size_bytes": volume.size,
                 "copies": volume.copies, "state": volume.state, "unhealthy_chunks": volume.unhealthy_chunks,
                 "attached": node,
             }));
             let (size, copies) = (format_size(volume.size), volume.copies.to_string());
-            let attached = text_if(node.is_some(), names.get(volume.attached_node));
-            rows.push([volume.name, size, copies, volume.state, attached]);
+
+            rows.push([volume.name, size, copies, volume.state, node.unwrap_or_default()]);
         }
         let text = table(&["NAME", "SIZE", "COPIES", "STATE", "ATTACHED"], rows);
         Ok(Output::new("volume.list/1", json!({"volumes": json}), text))
@@ -66,22 +66,22 @@ impl Show {
         let detail = control.call(request, Rpc::show_volume).await?;
         let names = NodeNames::fetch(&control).await?;
         let volume = detail.volume.unwrap_or_default();
-        Ok(Output::new("volume.show/1", to_json(&volume, &detail.chunks), to_text(&volume, &names)))
+        Ok(Output::new("volume.show/1", to_json(&volume, &detail.chunks, &names), to_text(&volume, &names)))
     }
 }
 
 /// The names of the cluster's nodes, by node ID.
 #[derive(Default)]
-struct NodeNames(BTreeMap<u32, String>);
+pub struct NodeNames(BTreeMap<u32, String>);
 
 impl NodeNames {
-    async fn fetch(control: &Control) -> Result<NodeNames> {
+    pub async fn fetch(control: &Control) -> Result<NodeNames> {
         let nodes = control.call(v1::ListNodesRequest {}, Rpc::list_nodes).await?.nodes;
         Ok(NodeNames(nodes.into_iter().map(|node| (node.id, node.name)).collect()))
     }
 
     /// Returns the node's name, or its ID if the node is unknown.
-    fn get(&self, node: u32) -> String {
+    pub fn get(&self, node: u32) -> String {
         self.0.get(&node).cloned().unwrap_or_else(|| format!("n{node}"))
     }
 }
@@ -210,7 +210,7 @@ fn replica_json(replica: &v1::Replica) -> Value {
     })
 }
 
-fn to_json(volume: &v1::Volume, chunks: &[v1::Chunk]) -> Value {
+fn to_json(volume: &v1::Volume, chunks: &[v1::Chunk], names: &NodeNames) -> Value {
     let chunks = Value::from_iter(chunks.iter().map(|chunk| {
         let replicas = Value::from_iter(chunk.replicas.iter().map(replica_json));
         json!({"index": chunk.index, "number": chunk.configuration_number, "replicas": replicas})
@@ -228,10 +228,10 @@ fn to_json(volume: &v1::Volume, chunks: &[v1::Chunk]) -> Value {
             "since_ms": session.since_ms, "waiting": session.wait_reason,
         })
     });
-    let placement =
-        Value::from_iter(volume.shares.iter().map(
-            |share| json!({"node_id": share.node, "drive": drive_id(share.drive), "chunks": share.chunks}),
-        ));
+    let placement = Value::from_iter(volume.shares.iter().map(|share| {
+        let (node, drive) = (names.get(share.node), drive_id(share.drive));
+        json!({"node": node, "node_id": share.node, "drive": drive, "chunks": share.chunks})
+    }));
     let resync = volume.resync.unwrap_or_default();
     json!({
         "name": volume.name, "id": volume.id, "branch": volume.branch, "state": volume.state,
@@ -275,7 +275,8 @@ mod tests {
             resync: Some(v1::ResyncProgress { left_bytes: 100 << 20, moved_bytes: 5, rate: 10 << 20 }),
             ..Default::default()
         };
-        let (text, json) = (to_text(&volume, &NodeNames::default()), to_json(&volume, &[]));
+        let (text, json) =
+            (to_text(&volume, &NodeNames::default()), to_json(&volume, &[], &NodeNames::default()));
         assert!(
             text.contains("degraded\nUnhealthy:  2 of 4 chunks; the worst has 2 of 3 replicas"),
             "{text}"

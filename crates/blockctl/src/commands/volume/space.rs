@@ -65,7 +65,7 @@ fn timeout_error(space: &v1::VolumeSpace, timeout: Duration) -> CliError {
         format!("restarted {} because snapshots were created or deleted", count(space.restarts, "time"));
     let progress = match space.waiting {
         true => "the measurement is queued behind other volumes".to_owned(),
-        false => format!("{} of {} chunks are done", space.chunks_done, space.chunks),
+        false => format!("{} of {} done", space.chunks_done, count(space.chunks, "chunk")),
     };
     let error = CliError::new(1217, exit::FAILURE, message).cause(progress);
     error.cause(text_if(space.restarts > 0, restarts)).fix("use a longer --timeout")
@@ -75,8 +75,8 @@ fn timeout_error(space: &v1::VolumeSpace, timeout: Duration) -> CliError {
 fn missing_chunks_warning(space: &v1::VolumeSpace) -> String {
     let v1::VolumeSpace { name, chunks_missing: missing, chunks, .. } = space;
     let warning = format!(
-        "\nINCOMPLETE: all figures for {name} omit {missing} of {chunks} chunks, \
-         which have no reachable in-sync replica"
+        "\nINCOMPLETE: all figures for {name} omit {missing} of {} (no reachable in-sync replica)",
+        count(chunks, "chunk")
     );
     text_if(*missing > 0, warning)
 }
@@ -111,8 +111,10 @@ fn format_space(space: &v1::VolumeSpace, elapsed: Duration) -> Output {
     text += &missing_chunks_warning(space);
     let (missing, replicas) = (space.replicas_missing, space.replicas + space.replicas_missing);
     if missing > 0 {
-        text +=
-            &format!("\nINCOMPLETE: the totals omit {missing} of {replicas} replicas, which are unreachable");
+        text += &format!(
+            "\nINCOMPLETE: the totals omit {missing} of {} (unreachable)",
+            count(replicas, "replica")
+        );
     }
     let snapshots = Value::from_iter(space.snapshots.iter().map(|snapshot| {
         let mut json = snapshot_json(snapshot);

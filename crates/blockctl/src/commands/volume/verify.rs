@@ -4,6 +4,7 @@
 //! to the session's node and opens a maintenance session if there is none. The command then polls that node's
 //! admin socket for the result, identifying the verification by its request ID.
 
+use super::show::NodeNames;
 use crate::admin;
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
@@ -99,7 +100,8 @@ impl Verify {
                 if state.known {
                     progress.report(done, total, || status);
                 } else if start.elapsed() > SESSION_TIMEOUT {
-                    let message = format!("node n{node} did not start verifying volume {volume}");
+                    let node = NodeNames::fetch(control).await?.get(node);
+                    let message = format!("node {node} did not start verifying volume {volume}");
                     return Err(CliError::new(1214, exit::FAILURE, message)
                         .cause("the request did not reach the volume's session")
                         .fix("run the command again"));

@@ -488,7 +488,7 @@ fn describe_problem(state: &MetaState, branch: BranchId, t: JobBlocker) -> Strin
             let forks = state.index.forks.get(&(branch, generation)).into_iter().flatten();
             let names: Vec<String> = forks.map(|b| state.branch_name(*b)).collect();
             format!(
-                "clones {} still depend on the parent: flatten or delete them, or cancel the job",
+                "the parent is still needed by {}: flatten or delete each clone, or cancel the job",
                 names.join(", ")
             )
         }

@@ -54,6 +54,7 @@ impl MetaState {
         if let (Some(from), Some(to)) = (from, to)
             && (from != to || force.is_some())
         {
+            let (from, to) = (self.node_name(from), self.node_name(to));
             self.log_event(
                 at,
                 EventKind::MigrationAllowed { name, from, to, force: force.map(str::to_owned) },
@@ -115,6 +116,7 @@ impl MetaState {
             row.reserved_for = Some((to, at + RESERVATION_MS));
             self.mark_dirty(Key::Branch(branch));
             let name = self.branch_name(branch);
+            let (from, to) = (self.node_name(from), self.node_name(to));
             self.log_event(at, EventKind::HandedOver { name, from, to });
         }
         response

@@ -142,7 +142,7 @@ impl MetaState {
         self.index.node_names.insert(name.to_owned(), id);
         self.mark_dirty(Key::Node(id));
         self.record_change(Change::Nodes);
-        self.log_event(at, EventKind::NodeAdded { node: id, name: name.to_owned() });
+        self.log_event(at, EventKind::NodeAdded { name: name.to_owned() });
         Ok(AdminResponse::NodeAdded { node: id, cluster: cluster_id })
     }
 
@@ -192,7 +192,7 @@ impl MetaState {
             node.drain = drain;
             self.mark_dirty(Key::Node(id));
             self.record_change(Change::Nodes);
-            self.log_event(at, EventKind::NodeDrain { node: id, name: name.clone(), drain });
+            self.log_event(at, EventKind::NodeDrain { name: name.clone(), drain });
         }
         let kind = JobKind::DrainNode { node: id };
         if drain {
@@ -231,7 +231,7 @@ impl MetaState {
         self.index.node_names.remove(&name);
         self.mark_dirty(Key::Node(id));
         self.record_change(Change::Nodes);
-        self.log_event(at, EventKind::NodeRemoved { node: id, name });
+        self.log_event(at, EventKind::NodeRemoved { name });
         Ok(AdminResponse::Done)
     }
 
@@ -245,7 +245,7 @@ impl MetaState {
         let name = node.name.clone();
         self.mark_dirty(Key::Node(id));
         self.record_change(Change::Nodes);
-        self.log_event(at, EventKind::NodeDown { node: id, name, cause });
+        self.log_event(at, EventKind::NodeDown { name, cause });
         true
     }
 
@@ -270,7 +270,7 @@ impl MetaState {
         self.record_change(Change::Nodes);
         self.note_mass_failure_end(at, was_mass_failure);
         if let Some((since, _)) = came_back {
-            self.log_event(at, EventKind::NodeUp { node: id, name, down_ms: at.saturating_sub(since) });
+            self.log_event(at, EventKind::NodeUp { name, down_ms: at.saturating_sub(since) });
         }
         true
     }
@@ -305,7 +305,7 @@ impl MetaState {
         self.drives.insert(id, drive);
         self.mark_dirty(Key::Drive(id));
         self.record_change(Change::Nodes);
-        self.log_event(at, EventKind::DriveAdded { drive: id, node });
+        self.log_event(at, EventKind::DriveAdded { drive: id, node: self.node_name(node) });
         self.start_balance(at);
         Ok(AdminResponse::Done)
     }
@@ -343,7 +343,7 @@ impl MetaState {
         if let Some(since) = drive.down.take() {
             drive.changes += 1;
             let down_ms = at.saturating_sub(since);
-            self.log_event(at, EventKind::DriveUp { drive: *id, node: *node, down_ms });
+            self.log_event(at, EventKind::DriveUp { drive: *id, node: self.node_name(*node), down_ms });
         }
         self.mark_dirty(Key::Drive(*id));
         self.record_change(Change::Nodes);
@@ -412,7 +412,7 @@ impl MetaState {
         }
         self.mark_dirty(Key::Drive(id));
         self.record_change(Change::Nodes);
-        self.log_event(at, EventKind::DriveRolledBack { drive: id, node, stale, last });
+        self.log_event(at, EventKind::DriveRolledBack { drive: id, node: self.node_name(node), stale, last });
     }
 
     fn apply_drive_down(&mut self, at: u64, id: DriveId, seen: u64) -> bool {
@@ -425,7 +425,7 @@ impl MetaState {
         let node = drive.node;
         self.mark_dirty(Key::Drive(id));
         self.record_change(Change::Nodes);
-        self.log_event(at, EventKind::DriveDown { drive: id, node });
+        self.log_event(at, EventKind::DriveDown { drive: id, node: self.node_name(node) });
         true
     }
 
@@ -439,7 +439,10 @@ impl MetaState {
         let node = drive.node;
         self.mark_dirty(Key::Drive(id));
         self.record_change(Change::Nodes);
-        self.log_event(at, EventKind::DriveUp { drive: id, node, down_ms: at.saturating_sub(since) });
+        self.log_event(
+            at,
+            EventKind::DriveUp { drive: id, node: self.node_name(node), down_ms: at.saturating_sub(since) },
+        );
         true
     }
 
@@ -452,7 +455,7 @@ impl MetaState {
         drive.fill = fill.map(|f| (f, at));
         let node = drive.node;
         self.mark_dirty(Key::Drive(id));
-        self.log_event(at, EventKind::DriveUsage { drive: id, node, fill, percent });
+        self.log_event(at, EventKind::DriveUsage { drive: id, node: self.node_name(node), fill, percent });
         true
     }
 

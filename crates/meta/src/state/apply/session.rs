@@ -183,7 +183,13 @@ impl MetaState {
         let name = self.branch_name(branch);
         self.log_event(
             at,
-            EventKind::Attached { name, node: session.node, epoch, kind: session.kind, forced },
+            EventKind::Attached {
+                name,
+                node: self.node_name(session.node),
+                epoch,
+                kind: session.kind,
+                forced,
+            },
         );
     }
 

@@ -375,7 +375,7 @@ impl MetaState {
         self.index.node_names.insert(name.clone(), id);
         self.mark_dirty(Key::Node(id));
         self.record_change(Change::Nodes);
-        self.log_event(at, EventKind::NodeAdded { node: id, name });
+        self.log_event(at, EventKind::NodeAdded { name });
         Ok(AdminResponse::NodeAdded { node: id, cluster })
     }
 }

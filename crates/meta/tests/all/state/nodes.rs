@@ -200,7 +200,8 @@ fn replicas_of_a_rolled_back_drive_become_stale_unless_last_in_sync() {
     );
     assert!(world.state.drive_down(drive_of(1)));
     let last = world.state.events().values().last().unwrap();
-    let expected = EventKind::DriveRolledBack { drive: drive_of(1), node: NodeId(1), stale: 1, last: 1 };
+    let expected =
+        EventKind::DriveRolledBack { drive: drive_of(1), node: "node-1".into(), stale: 1, last: 1 };
     assert_eq!(last.kind, expected);
 }
 
