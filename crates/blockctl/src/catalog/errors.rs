@@ -171,6 +171,11 @@ pub const ERRORS: &[Entry] = entries! {
     /// waiting for something else.
     E1218 "No data loss to accept"
 
+    /// `blockctl volume migrate --cancel` withdraws a permission that the target has not used yet.
+    /// `blockctl volume show VOLUME` shows such a permission. Once the target has opened the volume,
+    /// cancel the migration in the hypervisor instead.
+    E1284 "No migration is pending"
+
     /// A volume takes one snapshot at a time, and a request waits up to 5 seconds for the previous one.
     /// Run the command again.
     E1401 "Another snapshot is in progress"

@@ -160,6 +160,8 @@ pub enum AdminRefusal {
     CloneSmaller { name: String, size: u64, to: u64 },
     /// No chunk of the volume is blocked by replicas in doubt, so there is no loss to accept.
     NothingInDoubt { name: String },
+    /// The volume has no migration permit to withdraw.
+    NoMigration { name: String },
     /// The volume cannot be flattened because it has no parent link.
     NotAClone { name: String },
     /// The job cannot be cancelled because it has ended.
@@ -235,6 +237,7 @@ impl AdminRefusal {
             AdminRefusal::BadGroup { .. } => 1410,
             AdminRefusal::BadLabel { .. } => 1411,
             AdminRefusal::CloneSmaller { .. } => 1501,
+            AdminRefusal::NoMigration { .. } => 1284,
             AdminRefusal::NotAClone { .. } => 1502,
             AdminRefusal::NothingInDoubt { .. } => 1218,
             AdminRefusal::JobFinished { .. } => 1503,
@@ -301,6 +304,7 @@ impl AdminRefusal {
             | AdminRefusal::TrashedHasClones { .. }
             | AdminRefusal::PolicyConflict { .. }
             | AdminRefusal::PolicyInUse { .. }
+            | AdminRefusal::NoMigration { .. }
             | AdminRefusal::NotAClone { .. }
             | AdminRefusal::NothingInDoubt { .. }
             | AdminRefusal::JobFinished { .. }

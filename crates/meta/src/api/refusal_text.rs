@@ -85,6 +85,7 @@ impl AdminRefusal {
                 format!("A clone of {name} ({size} bytes) cannot have the smaller size of {to} bytes")
             }
             AdminRefusal::NothingInDoubt { name } => format!("Volume {name} has no data loss to accept"),
+            AdminRefusal::NoMigration { name } => format!("Volume {name} has no pending migration"),
             AdminRefusal::NotAClone { name } => format!("Volume {name} has no parent"),
             AdminRefusal::JobFinished { name, state } => format!("Job {name} has already ended ({state})"),
             AdminRefusal::PolicyConflict { policy, name, needs, max } => {
@@ -218,6 +219,10 @@ impl AdminRefusal {
             AdminRefusal::CloneSmaller { .. } => "a clone must be at least as large as its source".into(),
             AdminRefusal::NothingInDoubt { .. } => {
                 "no chunk is blocked waiting for an offline replica after a power failure".into()
+            }
+            AdminRefusal::NoMigration { .. } => {
+                "none was permitted, the permission has expired, or the target has already opened the volume"
+                    .into()
             }
             AdminRefusal::NotAClone { .. } => "it is not a clone, or it has been flattened".into(),
             AdminRefusal::JobFinished { .. } => "only a running job can be cancelled".into(),
@@ -393,7 +398,9 @@ impl AdminRefusal {
             AdminRefusal::NothingInDoubt { name } => {
                 format!("blockctl volume show {name}")
             }
-            AdminRefusal::NotAClone { name } => format!("blockctl volume show {name}"),
+            AdminRefusal::NoMigration { name } | AdminRefusal::NotAClone { name } => {
+                format!("blockctl volume show {name}")
+            }
             AdminRefusal::JobFinished { .. } => "blockctl job list".into(),
             AdminRefusal::ControlVersionMismatch { node_version, metad_version }
                 if node_version > metad_version =>

@@ -4,7 +4,7 @@
 //! are in bytes. Fields that end in `_ms` are Unix milliseconds unless they are described as durations.
 
 use crate::state::event::Severity;
-use crate::state::model::{Class, Phase, Quota};
+use crate::state::model::{Class, MigrationPermit, Phase, Quota};
 use proto::control::{SessionKind, SessionState};
 use proto::{BranchId, ClusterId, DriveId, Epoch, Generation, JobId, NodeId, VolumeId};
 use schedule::Retention;
@@ -275,6 +275,8 @@ pub struct VolumeView {
     pub faults: Vec<FaultView>,
     /// The current session, if any.
     pub session: Option<SessionView>,
+    /// The migration that is permitted and has not begun, if any.
+    pub migration: Option<MigrationPermit>,
     /// The bytes that the resync still has to compare or copy.
     pub resync_left: u64,
     /// The bytes copied since the volume last became unhealthy. The value remains after it has recovered.

@@ -408,6 +408,10 @@ impl Branch {
         let reserved = self.reserved_for.filter(|(_, until)| at <= *until).map(|(node, _)| node);
         self.guest().map(|s| s.node).or(reserved)
     }
+    /// Returns the migration permit unless it has expired at time `at`.
+    pub fn pending_migration(&self, at: u64) -> Option<MigrationPermit> {
+        self.migration.filter(|permit| at <= permit.until_ms)
+    }
     /// Returns the current session if it serves a guest.
     pub fn guest(&self) -> Option<&Session> {
         self.session.as_ref().filter(|s| s.kind == SessionKind::Guest)

@@ -218,6 +218,11 @@ pub fn volume(view: VolumeView) -> v1::Volume {
         unhealthy_since_ms: view.unhealthy_since_ms,
         faults: view.faults.into_iter().map(fault).collect(),
         session: view.session.map(session),
+        migration: view.migration.map(|m| v1::Migration {
+            node: m.to.0,
+            until_ms: m.until_ms,
+            force: m.force,
+        }),
         resync: Some(v1::ResyncProgress {
             left_bytes: view.resync_left,
             moved_bytes: view.resync_moved,

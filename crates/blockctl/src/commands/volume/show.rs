@@ -6,7 +6,7 @@ use crate::error::Result;
 use crate::output::{Output, approximate_duration, count, details, drive_id, lasting, list, table, text_if};
 use api::v1;
 use client::control::{Control, Rpc};
-use proto::text::format_size;
+use proto::text::{format_date, format_size};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -114,6 +114,11 @@ fn session_text(session: &v1::Session) -> String {
     format!("on {node}{}, epoch {epoch}{state}{down}", lasting(Some(session.since_ms)))
 }
 
+fn migration_text(migration: v1::Migration, names: &NodeNames) -> String {
+    let (node, until) = (names.get(migration.node), format_date(migration.until_ms));
+    format!("to {node}{}, permitted until {until}", text_if(migration.force, " by force"))
+}
+
 /// Estimates the seconds until the resync is complete. Returns `None` if it is making no progress.
 fn seconds_left(resync: &v1::ResyncProgress) -> Option<u64> {
     (resync.left_bytes > 0 && resync.rate > 0).then(|| resync.left_bytes.div_ceil(resync.rate))
@@ -179,6 +184,7 @@ fn to_text(volume: &v1::Volume, names: &NodeNames) -> String {
             format!("{copies} (writes {writes} with fewer than {min_in_sync} in sync){write_through}"),
         ),
         ("Attached", session("guest").unwrap_or_else(|| "no".into())),
+        ("Migration", volume.migration.map(|m| migration_text(m, names)).unwrap_or_default()),
         ("Maintenance", session("maintenance").unwrap_or_default()),
         (
             "I/O blocked",
@@ -232,6 +238,9 @@ fn to_json(volume: &v1::Volume, chunks: &[v1::Chunk], names: &NodeNames) -> Valu
         let (node, drive) = (names.get(share.node), drive_id(share.drive));
         json!({"node": node, "node_id": share.node, "drive": drive, "chunks": share.chunks})
     }));
+    let migration = volume
+        .migration
+        .map(|m| json!({"node": names.get(m.node), "until_ms": m.until_ms, "force": m.force}));
     let resync = volume.resync.unwrap_or_default();
     json!({
         "name": volume.name, "id": volume.id, "branch": volume.branch, "state": volume.state,
@@ -239,7 +248,7 @@ fn to_json(volume: &v1::Volume, chunks: &[v1::Chunk], names: &NodeNames) -> Valu
         "copies": volume.copies, "min_in_sync": volume.min_in_sync, "write_through": volume.write_through,
         "wait_when_degraded": volume.wait_when_degraded, "unhealthy_chunks": volume.unhealthy_chunks,
         "lowest_in_sync": volume.lowest_in_sync, "unhealthy_since_ms": volume.unhealthy_since_ms,
-        "created_ms": volume.created_ms, "session": session, "faults": faults,
+        "created_ms": volume.created_ms, "session": session, "migration": migration, "faults": faults,
         "resync": {
             "left_bytes": resync.left_bytes, "moved_bytes": resync.moved_bytes, "rate": resync.rate,
             "left_seconds": seconds_left(&resync),

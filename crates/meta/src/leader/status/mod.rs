@@ -237,6 +237,7 @@ impl Service {
                 faults => faults,
             },
             session: session_view(state, row, status),
+            migration: row.pending_migration(self.wall_ms),
             resync_left: resync.map_or(0, |s| s.resync_left),
             resync_moved: self.resyncs.moved(volume.branch),
             resync_rate: resync.map_or(0, |s| s.resync_rate),

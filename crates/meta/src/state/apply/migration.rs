@@ -44,6 +44,9 @@ impl MetaState {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: node.to_string() });
         }
         let row = self.branches.get_mut(&branch).expect("a volume has a branch");
+        if to.is_none() && row.pending_migration(at).is_none() {
+            return Err(AdminRefusal::NoMigration { name });
+        }
         let attached = row.guest().is_some();
         let from = row.in_use_on(at);
         let target = to.filter(|to| from.is_some_and(|from| from != *to));

@@ -44,6 +44,7 @@ fn a_permit_ends_when_revoked_expired_or_the_session_changes() {
     let (mut world, volume, branch) = attached_on_1();
     permit(&mut world, volume, Some(2)).expect("in use elsewhere");
     assert_eq!(permit(&mut world, volume, None), Ok(AdminResponse::ConditionMet(false)));
+    assert_eq!(permit(&mut world, volume, None), Err(AdminRefusal::NoMigration { name: "v".into() }));
     assert!(is_held(&world.attach(branch, 2, GUEST)));
     permit(&mut world, volume, Some(2)).expect("in use elsewhere");
     world.at_ms += 10 * 60 * 1000 + 1;
