@@ -2,7 +2,7 @@
 //!
 //! Every error code must have an entry in [`crate::catalog`]. A test there checks this.
 
-use crate::output::Format;
+use crate::output::{Format, list, text_if};
 use client::control::ControlError;
 use serde_json::json;
 use std::fmt;
@@ -52,11 +52,7 @@ impl CliError {
 
     /// Records which items a command with several items had completed before it failed.
     pub fn after_completing(self, items: &[impl ToString]) -> CliError {
-        if items.is_empty() {
-            self
-        } else {
-            self.cause(format!("completed so far: {}", crate::output::list(items)))
-        }
+        if items.is_empty() { self } else { self.cause(format!("completed so far: {}", list(items))) }
     }
 
     /// Returns an error for a mistake in the command line that clap cannot detect.
@@ -134,11 +130,24 @@ impl From<ControlError> for CliError {
             ControlError::Unreachable { endpoints, cause } => {
                 CliError::new(1900, exit::UNREACHABLE, format!("cannot reach a metad leader at {endpoints}"))
                     .cause(cause)
-                    .fix(
-                        "check --endpoint or --dir; start the metads that are down, because a leader needs a \
-                         majority; for a new cluster, run blockctl cluster init",
-                    )
+                    .fix("start the metads, and check --endpoint, BLOCKD_ENDPOINT or --dir and the network")
             }
+            ControlError::NoQuorum { reachable, unreachable, outcome_unknown } => {
+                let (up, all) = (reachable.len(), reachable.len() + unreachable.len());
+                let message = format!(
+                    "the metads have lost their quorum: {up} of {all} reachable, {} needed",
+                    all / 2 + 1
+                );
+                let exit = if outcome_unknown { exit::UNKNOWN_OUTCOME } else { exit::UNREACHABLE };
+                CliError::new(1984, exit, message)
+                    .cause(format!("reachable: {}", list(&reachable)))
+                    .cause(format!("unreachable: {}", list(&unreachable)))
+                    .cause(text_if(outcome_unknown, "if the command requested a change, it may still take effect"))
+                    .fix("start the unreachable metads; if they are lost, see docs/guides/metadata-recovery.md")
+            }
+            ControlError::NoCluster { .. } => CliError::new(1001, exit::PRECONDITION, error.to_string())
+                .cause("the metads are new, or their state directories were lost")
+                .fix("blockctl cluster init; for an existing cluster, see docs/guides/metadata-recovery.md"),
             ControlError::OutcomeUnknown { cause } => {
                 CliError::new(1909, exit::UNKNOWN_OUTCOME, "the request timed out and its outcome is unknown")
                     .cause(cause)

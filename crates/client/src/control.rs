@@ -5,8 +5,10 @@
 //! carries a [`request_id`], and metad returns the cached response when it sees an ID again.
 //!
 //! [`ControlError`] distinguishes a request that was refused, one that reached no leader, and one whose
-//! outcome is unknown.
+//! outcome is unknown. If no leader responds for two seconds, the client asks all metads for their state, and
+//! stops waiting if they cannot form a quorum.
 
+use crate::survey::Survey;
 use api::v1::ErrorDetail;
 use api::v1::cluster_service_client::ClusterServiceClient;
 use std::collections::BTreeMap;
@@ -24,6 +26,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The overall timeout while no metad has been reached at all. There is no election to wait for in that case.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a request goes without a leader before the client checks for a quorum, and again after that.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
 /// The error code with which metad reports that the leader changed while it processed the request.
 const OUTCOME_UNKNOWN: u32 = 1009;
 
@@ -38,8 +42,24 @@ pub enum ControlError {
     Unreachable {
         /// The addresses that were tried, separated by commas.
         endpoints: String,
-        /// The reason why the last attempt failed.
+        /// The state of the metads at those addresses.
         cause: String,
+    },
+    /// Too few metads are reachable to elect a leader.
+    #[error("the metads have no quorum; reachable: {}; unreachable: {}", reachable.join(", "), unreachable.join(", "))]
+    NoQuorum {
+        /// The voters that respond, each with its ID and address.
+        reachable: Vec<String>,
+        /// The other voters, each with its ID, its address and the reason.
+        unreachable: Vec<String>,
+        /// Whether the request was sent without a response, so that it may still take effect.
+        outcome_unknown: bool,
+    },
+    /// All metads respond, but none of them belongs to a cluster.
+    #[error("no metad at {endpoints} belongs to a cluster")]
+    NoCluster {
+        /// The addresses that were tried, separated by commas.
+        endpoints: String,
     },
     /// The request was sent but no response arrived, so it may or may not have taken effect.
     #[error("the request timed out and may or may not have taken effect: {cause}")]
@@ -63,7 +83,7 @@ pub type RpcResult<T> = Result<Response<T>, Status>;
 struct Attempts {
     /// Whether any attempt reached a metad, or may have.
     reached_metad: bool,
-    last_cause: String,
+
     /// Set once an attempt got no response. A later failure cannot prove that this attempt had no effect.
     unknown_cause: Option<String>,
 }
@@ -118,7 +138,8 @@ impl Control {
     ///
     /// # Errors
     ///
-    /// Returns [`ControlError::Refused`] at once if metad refuses the request. After the timeout, returns
+    /// Returns [`ControlError::Refused`] at once if metad refuses the request, and [`ControlError::NoQuorum`]
+    /// or [`ControlError::NoCluster`] within seconds if no leader can be elected. After the timeout, returns
     /// [`ControlError::OutcomeUnknown`] if any attempt may have taken effect, and
     /// [`ControlError::Unreachable`] otherwise.
     pub async fn call<R: Clone, T>(
@@ -128,26 +149,35 @@ impl Control {
     ) -> Result<T, ControlError> {
         let start = Instant::now();
         let mut attempts = Attempts::default();
+        let mut survey_at = start + SURVEY_INTERVAL;
         loop {
             let (address, mut rpc) = self.presumed_leader()?;
             let limit = if attempts.reached_metad { Duration::MAX } else { UNREACHABLE_TIMEOUT };
             let remaining = self.timeout.min(limit).saturating_sub(start.elapsed());
-            if remaining.is_zero() {
-                let endpoints = self.directory().endpoints.join(",");
-                return Err(match attempts.unknown_cause {
-                    Some(cause) => ControlError::OutcomeUnknown { cause },
-                    None => ControlError::Unreachable { endpoints, cause: attempts.last_cause },
-                });
+            if remaining.is_zero() || Instant::now() >= survey_at {
+                let endpoints = self.directory().endpoints.clone();
+                let survey = Survey::take(endpoints.clone()).await;
+                survey_at = Instant::now() + SURVEY_INTERVAL;
+                if let Some(error) = survey.verdict(attempts.unknown_cause.is_some()) {
+                    return Err(error);
+                }
+                if remaining.is_zero() {
+                    let (endpoints, state) = (endpoints.join(","), survey.describe());
+                    return Err(match attempts.unknown_cause {
+                        Some(cause) => ControlError::OutcomeUnknown { cause: format!("{cause}; {state}") },
+                        None => ControlError::Unreachable { endpoints, cause: state },
+                    });
+                }
             }
             let response = method(&mut rpc, request.clone());
             let mut leader = None;
             match attempt(&address, ATTEMPT_TIMEOUT.min(remaining), response).await {
                 Ok(response) => return Ok(response),
                 Err(Failure::Refused(detail)) => return Err(ControlError::Refused(detail)),
-                Err(Failure::Unreachable(cause)) => attempts.last_cause = cause,
+                Err(Failure::Unreachable(_)) => {}
                 Err(Failure::NotLeader(redirect)) => {
                     attempts.reached_metad = true;
-                    attempts.last_cause = "none of the metads is the leader".into();
+
                     leader = redirect;
                 }
                 Err(Failure::OutcomeUnknown(cause)) => {
@@ -284,6 +314,12 @@ async fn attempt<T>(
     }
 }
 
+/// Returns the innermost message of a transport error, such as "Connection refused".
+pub(crate) fn root_cause(status: &Status) -> String {
+    let sources = std::iter::successors(std::error::Error::source(status), |&error| error.source());
+    sources.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
+}
+
 fn classify(status: &Status) -> Failure {
     let message = status.message().to_owned();
     match api::error::detail(status) {
@@ -294,7 +330,7 @@ fn classify(status: &Status) -> Failure {
         Some(detail) => Failure::Refused(Box::new(detail)),
         // A status without details comes from the transport or from an incompatible server.
         None => match status.code() {
-            Code::Unavailable => Failure::Unreachable(message),
+            Code::Unavailable => Failure::Unreachable(root_cause(status)),
             Code::InvalidArgument | Code::Unimplemented | Code::FailedPrecondition | Code::NotFound => {
                 Failure::Refused(Box::new(ErrorDetail {
                     code: 1910,

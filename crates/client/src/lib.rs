@@ -24,6 +24,7 @@
 pub mod control;
 pub mod memory_server;
 pub mod nbd_client;
+mod survey;
 pub mod uri;
 
 pub use api::v1;

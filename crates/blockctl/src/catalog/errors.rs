@@ -287,10 +287,10 @@ pub const ERRORS: &[Entry] = entries! {
     /// `blockctl cluster adopt`, and then the clone.
     E1702 "Parent must be adopted first"
 
-    /// No metad could be reached, or none of them is the leader. Electing a leader requires a majority
-    /// of the metads, so start any that are down. New metads have no leader until you run
-    /// `blockctl cluster init`. Also check `--endpoint`, `BLOCKD_ENDPOINT` or `--dir`. I/O on attached
-    /// volumes continues without a leader.
+    /// Either no member of a cluster responds at the given addresses, or the metads respond but have no
+    /// leader. The `cause` line says which, and gives the error for each address. In the first case, start
+    /// the metads and check `--endpoint`, `BLOCKD_ENDPOINT` or `--dir`. In the second, check the network
+    /// between the metads. I/O on attached volumes continues without a leader.
     E1900 "Cannot reach a metad leader"
 
     /// Only the leader serves requests. The error includes the leader's address if it is known.
@@ -506,4 +506,11 @@ pub const ERRORS: &[Entry] = entries! {
     /// The path does not exist on the node. To use a regular file as a drive, create it with
     /// `truncate -s 10G PATH`.
     E1974 "Drive not found"
+
+    /// Electing a leader requires a majority of the metads, and fewer are reachable from this machine.
+    /// The `cause` line names both groups. Start the metads that are down, or repair the network. If they
+    /// are permanently lost, see `docs/guides/metadata-recovery.md`. I/O on attached volumes continues.
+    ///
+    /// The exit code is 21 instead of 20 if a metad received the request and did not respond.
+    E1984 "The metads have lost their quorum"
 };
