@@ -13,6 +13,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+pub mod dry_run;
 pub mod error;
 
 /// Generated messages, clients and servers of the `blockd.v1` package.

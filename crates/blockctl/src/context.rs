@@ -1,6 +1,7 @@
 //! The global options, and the behaviour that they select: which cluster to use, and whether to confirm or
 //! only describe a change.
 
+use crate::change::Change;
 use crate::dev::DevCluster;
 use crate::error::{CliError, Result, exit};
 use crate::output::{Format, Output};
@@ -25,7 +26,7 @@ pub struct Context {
     /// Do not ask for confirmation before destructive actions.
     #[arg(long, global = true)]
     yes: bool,
-    /// Print what the command would do, without changing anything.
+    /// Check the command and print what it would do, without changing anything.
     #[arg(long, global = true)]
     pub dry_run: bool,
 }
@@ -54,7 +55,19 @@ impl Context {
         Ok(Control::new(self.endpoints()?, DEFAULT_TIMEOUT)?)
     }
 
-    /// Guards a change. With `--dry-run`, returns the output that the handler must return instead of acting.
+    /// Begins a change that metad carries out. `action` completes the sentence "Would ...".
+    pub fn change(&self, action: &str) -> Result<Change> {
+        Ok(Change::new(self.control()?, action, self.dry_run))
+    }
+
+    /// Like [`Context::change`], but requires confirmation as [`Context::confirm`] does.
+    pub fn destructive_change(&self, action: &str, name: &str) -> Result<Change> {
+        self.confirm(action, name)?;
+        self.change(action)
+    }
+
+    /// Guards a change that `blockctl` carries out itself, after the handler has checked what it can. With
+    /// `--dry-run`, returns the output that the handler must return instead of acting.
     ///
     /// `action` completes the sentence "Would ...".
     pub fn preview(&self, action: &str) -> Option<Output> {

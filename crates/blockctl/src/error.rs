@@ -50,11 +50,6 @@ impl CliError {
         CliError { fix: fix.into(), ..self }
     }
 
-    /// Records which items a command with several items had completed before it failed.
-    pub fn after_completing(self, items: &[impl ToString]) -> CliError {
-        if items.is_empty() { self } else { self.cause(format!("completed so far: {}", list(items))) }
-    }
-
     /// Returns an error for a mistake in the command line that clap cannot detect.
     pub fn usage(message: impl Into<String>, fix: impl Into<String>) -> CliError {
         CliError::new(1920, exit::USAGE, message).fix(fix)

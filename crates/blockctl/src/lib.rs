@@ -10,6 +10,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `context` | the global options: which cluster to use, `--dry-run` and confirmation prompts |
+//! | `change` | requests that change the cluster, and their dry runs |
 //! | `output`, `progress`, `error` | formatting of results, progress and errors |
 //! | `values` | parsers for argument values |
 //! | `admin` | connections to a node's admin socket |
@@ -30,6 +31,7 @@ macro_rules! examples {
 
 mod admin;
 mod catalog;
+mod change;
 mod commands;
 mod context;
 pub mod dev;

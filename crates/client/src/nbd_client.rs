@@ -164,13 +164,26 @@ impl Client {
     ///
     /// Fails like [`Client::connect`].
     pub fn with_context(uri: &Uri, settings: Settings, context: &str) -> Result<Client, Error> {
+        Client::negotiate(uri, settings, Goal::Go, Some(context))
+    }
+
+    /// Returns the size of the export in bytes without opening it, so that a volume is not attached.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Refused`] if there is no such export, and a connection error otherwise.
+    pub fn query(uri: &Uri, settings: Settings) -> Result<u64, Error> {
+        Ok(Client::negotiate(uri, settings, Goal::Info, None)?.size())
+    }
+
+    fn negotiate(uri: &Uri, settings: Settings, goal: Goal, context: Option<&str>) -> Result<Client, Error> {
         let stream = Stream::connect(&uri.address, settings.handshake_timeout)?;
         stream.set_write_timeout(Some(WRITE_STALL_TIMEOUT))?;
         let options = Options {
             export: uri.export.clone(),
-            goal: Goal::Go,
+            goal,
             mode: settings.mode,
-            context: Some(context.into()),
+            context: context.map(Into::into),
         };
         let negotiated = Negotiated {
             mode: Mode::Simple,
@@ -200,7 +213,7 @@ impl Client {
         loop {
             self.send()?;
             match self.protocol.poll() {
-                Some(Event::Ready(negotiated)) => {
+                Some(Event::Ready(negotiated) | Event::Info(negotiated)) => {
                     self.negotiated = negotiated;
                     return Ok(());
                 }

@@ -38,6 +38,7 @@ pub enum DriverCall {
         done: oneshot::Sender<MetaResponse>,
     },
     Admin {
+        dry_run: Option<RequestId>,
         id: Option<RequestId>,
         request: AdminRequest,
         done: oneshot::Sender<AdminResult>,
@@ -122,14 +123,15 @@ impl Driver {
         self.send(DriverCall::Clock { node, wall_ms });
     }
 
-    /// Handles an admin request. `id` deduplicates retries.
+    /// Handles an admin request, as part of `dry_run` if that is set. `id` deduplicates retries.
     pub async fn handle_admin_request(
         &self,
+        dry_run: Option<RequestId>,
         id: Option<RequestId>,
         request: AdminRequest,
     ) -> Result<AdminResult, ShuttingDown> {
         let (done, wait) = oneshot::channel();
-        self.send(DriverCall::Admin { id, request, done });
+        self.send(DriverCall::Admin { dry_run, id, request, done });
         wait.await.map_err(|_| ShuttingDown)
     }
 
@@ -278,10 +280,13 @@ impl Task {
                 self.nodes.insert(token, done);
                 self.event(ServiceEvent::Node { from, token, request });
             }
-            DriverCall::Admin { id, request, done } => {
+            DriverCall::Admin { dry_run, id, request, done } => {
                 let token = self.token();
                 self.admins.insert(token, done);
-                self.event(ServiceEvent::Admin { token, id, request });
+                self.event(match dry_run {
+                    Some(run) => ServiceEvent::DryRun { token, run, id, request },
+                    None => ServiceEvent::Admin { token, id, request },
+                });
             }
             DriverCall::Watch { node, process, updates } => self.open_watch(node, process, updates),
             DriverCall::WatchClosed { node, number } => {

@@ -12,6 +12,7 @@ use crate::raft::types::Raft;
 use crate::raft::{LogStore, settings};
 use crate::rpc::backup::Backups;
 use crate::rpc::cluster::ClusterRpc;
+use crate::rpc::dry_run::WithDryRuns;
 use crate::rpc::leadership::Leadership;
 use crate::rpc::members::Members;
 use crate::rpc::node::NodeRpc;
@@ -153,11 +154,11 @@ impl Metad {
                     .max_decoding_message_size(limit)
                     .max_encoding_message_size(limit),
             )
-            .add_service(
+            .add_service(WithDryRuns(
                 ClusterServiceServer::new(self.cluster)
                     .max_decoding_message_size(limit)
                     .max_encoding_message_size(limit),
-            )
+            ))
             .serve_with_incoming_shutdown(incoming, stop);
         let drain_timeout = async move {
             // Watch streams never end by themselves, so a graceful shutdown needs a deadline.

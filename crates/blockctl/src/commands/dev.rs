@@ -97,6 +97,7 @@ impl Command {
                     false => context.preview(&format!("stop all daemons in {dir}")),
                 };
                 if let Some(output) = preview {
+                    dev::check_down(&cluster, wipe)?;
                     return Ok(output);
                 }
                 let stopped = count(dev::down(&cluster, wipe)?.len(), "daemon");
@@ -113,6 +114,7 @@ async fn up(context: &Context, cluster: &DevCluster, options: &Options) -> Resul
     let nodes =
         count(cluster.info().map_or(options.nodes.unwrap_or(DEFAULT_NODES), |info| info.nodes), "node");
     if let Some(output) = context.preview(&format!("start {nodes} in {dir}")) {
+        dev::check_up(cluster, options)?;
         return Ok(output);
     }
     let info = dev::up(cluster, options).await?;

@@ -74,21 +74,18 @@ impl Command {
                     )
                 })?;
                 let action = format!("give up any data that only drive {drive} holds");
-                if let Some(output) = context.confirm(&action, &drive)? {
-                    return Ok(output);
-                }
+                let change = context.destructive_change(&action, &drive)?;
                 let request = v1::LoseDriveRequest { drive: id, request_id: request_id() };
-                context.control()?.call(request, Rpc::lose_drive).await?;
-                Ok(Output::message("drive.lost/1", format!("Marked drive {drive} as lost")))
+                change.send(request, Rpc::lose_drive).await?;
+                Ok(change.report(Output::message("drive.lost/1", format!("Marked drive {drive} as lost"))))
             }
             Command::Remove { drive } => {
                 let id = find(context, &drive).await?.id;
-                if let Some(output) = context.confirm(&format!("remove drive {}", drive_id(id)), &drive)? {
-                    return Ok(output);
-                }
+                let change = context.destructive_change(&format!("remove drive {}", drive_id(id)), &drive)?;
                 let request = v1::RemoveDriveRequest { drive: id, request_id: request_id() };
-                context.control()?.call(request, Rpc::remove_drive).await?;
-                Ok(Output::message("drive.remove/1", format!("Removed drive {}", drive_id(id))))
+                change.send(request, Rpc::remove_drive).await?;
+                Ok(change
+                    .report(Output::message("drive.remove/1", format!("Removed drive {}", drive_id(id)))))
             }
         }
     }

@@ -59,12 +59,10 @@ impl Command {
             Command::Wait { job, timeout } => wait(&context.control()?, parse_id(&job)?, timeout).await,
             Command::Cancel { job } => {
                 let id = parse_id(&job)?;
-                if let Some(output) = context.preview(&format!("cancel job j{id}")) {
-                    return Ok(output);
-                }
+                let change = context.change(&format!("cancel job j{id}"))?;
                 let request = v1::CancelJobRequest { id, request_id: request_id() };
-                context.control()?.call(request, Rpc::cancel_job).await?;
-                Ok(Output::message("job.cancel/1", format!("Cancelled job j{id}")))
+                change.send(request, Rpc::cancel_job).await?;
+                Ok(change.report(Output::message("job.cancel/1", format!("Cancelled job j{id}"))))
             }
         }
     }
@@ -91,16 +89,14 @@ impl DrainOptions {
         schema: &str,
         target: &str,
         request: R,
-        method: impl AsyncFn(&mut Rpc, R) -> RpcResult<v1::DrainResponse>,
+        method: impl AsyncFn(&mut Rpc, tonic::Request<R>) -> RpcResult<v1::DrainResponse>,
     ) -> Result<Output> {
         let action =
             if self.undo { format!("return {target} to service") } else { format!("drain {target}") };
-        if let Some(output) = context.preview(&action) {
-            return Ok(output);
-        }
-        let control = context.control()?;
-        match (control.call(request, method).await?.job, self.wait) {
-            (Some(job), Some(timeout)) => wait(&control, job.id, timeout).await,
+        let change = context.change(&action)?;
+        let Some(drained) = change.send(request, method).await? else { return Ok(change.preview()) };
+        match (drained.job, self.wait) {
+            (Some(job), Some(timeout)) => wait(change.control(), job.id, timeout).await,
             (Some(job), None) => Ok(started(schema, &job)),
             (None, _) => Ok(Output::message(schema, format!("Returned {target} to service"))),
         }

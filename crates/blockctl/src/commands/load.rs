@@ -1,11 +1,12 @@
 //! `blockctl load`: the command line of the load generator in [`crate::load`].
 
+use crate::change::check_creatable;
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
 use crate::load::{self, CheckOptions, Options};
 use crate::output::Output;
 use crate::values;
-use client::nbd_client::Settings;
+use client::nbd_client::{Client, Settings};
 use client::uri::Uri;
 use proto::text::{format_duration, parse_size};
 use std::fmt::Display;
@@ -80,6 +81,10 @@ impl Load {
         let action =
             format!("overwrite volume {volume} for {duration} ({uri}), logging to {}", log.display());
         if let Some(output) = context.confirm(&action, volume)? {
+            Client::query(&uri, Settings::default()).map_err(load_error)?;
+            if !log.exists() {
+                check_creatable(&log).map_err(|error| load_error(format!("{}: {error}", log.display())))?;
+            }
             return Ok(output);
         }
         let options = Options {

@@ -4,8 +4,9 @@
 //! paragraph is the summary that `-h` shows. Every command also needs `examples!`, which the tests below
 //! parse.
 //!
-//! A handler that changes anything first calls [`Context::preview`], or [`Context::confirm`] if the change is
-//! destructive.
+//! A handler that changes the cluster sends its requests through [`Context::change`] or
+//! [`Context::destructive_change`], which implement `--dry-run`. A handler that changes anything else makes its
+//! checks and then calls [`Context::preview`] or [`Context::confirm`].
 
 mod cluster;
 mod dev;

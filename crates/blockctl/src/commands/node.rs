@@ -72,12 +72,10 @@ impl Command {
                 drain.run(context, "node.drain/1", &target, request, Rpc::drain_node).await
             }
             Command::Remove { node } => {
-                if let Some(output) = context.confirm(&format!("remove node {node}"), &node)? {
-                    return Ok(output);
-                }
+                let change = context.destructive_change(&format!("remove node {node}"), &node)?;
                 let request = v1::RemoveNodeRequest { node: node.clone(), request_id: request_id() };
-                context.control()?.call(request, Rpc::remove_node).await?;
-                Ok(Output::message("node.remove/1", format!("Removed node {node}")))
+                change.send(request, Rpc::remove_node).await?;
+                Ok(change.report(Output::message("node.remove/1", format!("Removed node {node}"))))
             }
         }
     }
@@ -176,15 +174,14 @@ async fn ok_to_stop(context: &Context, node: String) -> Result<Output> {
 }
 
 async fn add(context: &Context, name: String, zone: String) -> Result<Output> {
-    if let Some(output) = context.preview(&format!("add node {name}")) {
-        return Ok(output);
-    }
+    let change = context.change(&format!("add node {name}"))?;
     // The address is a placeholder. blockd reports the real one when it registers.
     let request =
         v1::AddNodeRequest { name, zone, data_address: "127.0.0.1:0".into(), request_id: request_id() };
-    let control = context.control()?;
-    let v1::Node { id, name, .. } = control.call(request, Rpc::add_node).await?;
-    let status = control.call(v1::StatusRequest {}, Rpc::status).await?;
+    let Some(v1::Node { id, name, .. }) = change.send(request, Rpc::add_node).await? else {
+        return Ok(change.preview());
+    };
+    let status = change.control().call(v1::StatusRequest {}, Rpc::status).await?;
     let cluster = hex::encode(&status.cluster);
     let members = status.metad.unwrap_or_default().members;
     let metads: Vec<String> = members.into_iter().map(|member| member.address).collect();

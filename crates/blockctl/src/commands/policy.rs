@@ -1,7 +1,7 @@
 //! `blockctl policy`: scheduled snapshots and their retention.
 
 use crate::context::Context;
-use crate::error::{CliError, Result};
+use crate::error::Result;
 use crate::output::{Output, ago, count, details, list, table, text_if};
 use crate::values;
 use api::v1;
@@ -50,15 +50,13 @@ impl Command {
                 Ok(fetch(context, policy).await?.first().map_or_else(|| format_list(&[]), format_policy))
             }
             Command::Delete { policy } => {
-                if let Some(output) = context.confirm(&format!("delete policy {policy}"), &policy)? {
-                    return Ok(output);
-                }
+                let change = context.destructive_change(&format!("delete policy {policy}"), &policy)?;
                 let request = v1::DeletePolicyRequest { name: policy.clone(), request_id: request_id() };
-                context.control()?.call(request, Rpc::delete_policy).await?;
-                Ok(Output::message(
+                change.send(request, Rpc::delete_policy).await?;
+                Ok(change.report(Output::message(
                     "policy.delete/1",
                     format!("Deleted policy {policy}; its snapshots were kept"),
-                ))
+                )))
             }
             Command::Attach(args) => args.run(context, false).await,
             Command::Detach(args) => args.run(context, true).await,
@@ -121,9 +119,7 @@ fn parse_jitter(text: &str) -> std::result::Result<Duration, String> {
 impl Create {
     async fn run(self, context: &Context) -> Result<Output> {
         let Create { name, schedule, jitter, retention } = self;
-        if let Some(output) = context.preview(&format!("create policy {name}")) {
-            return Ok(output);
-        }
+        let change = context.change(&format!("create policy {name}"))?;
         let request = v1::CreatePolicyRequest {
             name: name.clone(),
             schedules: schedule,
@@ -138,9 +134,9 @@ impl Create {
             }),
             request_id: request_id(),
         };
-        context.control()?.call(request, Rpc::create_policy).await?;
+        change.send(request, Rpc::create_policy).await?;
         let message = format!("Created policy {name}. To use it, run: blockctl policy attach {name} VOLUME");
-        Ok(Output::message("policy.create/1", message))
+        Ok(change.report(Output::message("policy.create/1", message)))
     }
 }
 
@@ -159,17 +155,15 @@ impl Attachment {
         let (verb, past_tense, preposition) =
             if detach { ("detach", "Detached", "from") } else { ("attach", "Attached", "to") };
         let object = format!("policy {policy} {preposition} {}", list(&volumes));
-        if let Some(output) = context.preview(&format!("{verb} {object}")) {
-            return Ok(output);
-        }
-        let control = context.control()?;
+        let change = context.change(&format!("{verb} {object}"))?;
+
         for (index, volume) in volumes.iter().cloned().enumerate() {
             let request =
                 v1::AttachPolicyRequest { name: policy.clone(), volume, detach, request_id: request_id() };
-            let result = control.call(request, Rpc::attach_policy).await;
-            result.map_err(|error| CliError::from(error).after_completing(&volumes[..index]))?;
+            let result = change.send(request, Rpc::attach_policy).await;
+            result.map_err(|error| change.failed_after(&volumes[..index], error))?;
         }
-        Ok(Output::message(&format!("policy.{verb}/1"), format!("{past_tense} {object}")))
+        Ok(change.report(Output::message(&format!("policy.{verb}/1"), format!("{past_tense} {object}"))))
     }
 }
 

@@ -162,10 +162,7 @@ pub struct Create {
 impl Create {
     async fn run(self, context: &Context) -> Result<Output> {
         let object = describe(&self.names) + &text_if(self.group, " as a group");
-        if let Some(output) = context.preview(&format!("create {object}")) {
-            return Ok(output);
-        }
-        let control = context.control()?.with_timeout(SEAL_TIMEOUT);
+        let change = context.change(&format!("create {object}"))?.with_timeout(SEAL_TIMEOUT);
         let start = Instant::now();
         let labels: Vec<_> = self.label.into_iter().map(|(key, value)| v1::Label { key, value }).collect();
         let mut created = Vec::new();
@@ -178,14 +175,15 @@ impl Create {
                 request_id: request_id(),
                 ids: Vec::new(),
             };
-            let result = control.call(request, Rpc::create_snapshots).await;
-            let failed = |error| CliError::from(error).after_completing(&self.names[..created.len()]);
-            let snapshots = result.map_err(failed)?.snapshots;
+            let result = change.send(request, Rpc::create_snapshots).await;
+            let failed = |error| change.failed_after(&self.names[..created.len()], error);
+            let snapshots = result.map_err(failed)?.unwrap_or_default().snapshots;
             created.extend(snapshots.iter().map(|snapshot| to_json(snapshot, None)));
         }
         let elapsed = start.elapsed();
         let json = json!({"snapshots": created, "seconds": elapsed.as_secs_f64()});
-        Ok(Output::new("snapshot.create/1", json, format!("Created {object} in {}ms", elapsed.as_millis())))
+        let text = format!("Created {object} in {}ms", elapsed.as_millis());
+        Ok(change.report(Output::new("snapshot.create/1", json, text)))
     }
 }
 
@@ -223,9 +221,7 @@ impl Export {
         let Export { name, file, from, output, resume, socket } = self;
         let file = file.or(output).expect("clap requires one of them");
         let base = from.map(|from| from.parse().unwrap_or_else(|_| SnapshotName::new(&name.volume, &from)));
-        if let Some(output) = context.preview(&format!("export {name} to {}", file.display())) {
-            return Ok(output);
-        }
+
         transfer::export(context, &socket.nbd, &name, base.as_ref(), &file, resume)
     }
 }
@@ -357,26 +353,21 @@ fn format_snapshot(snapshot: &v1::Snapshot, usage: Option<&v1::SnapshotSpace>) -
 
 async fn rename(context: &Context, name: &SnapshotName, new_name: &str) -> Result<Output> {
     let to = new_name.strip_prefix(&format!("{}@", name.volume)).unwrap_or(new_name).to_owned();
-    let change = format!("snapshot {name} to {}@{to}", name.volume);
-    if let Some(output) = context.preview(&format!("rename {change}")) {
-        return Ok(output);
-    }
+    let outcome = format!("snapshot {name} to {}@{to}", name.volume);
+    let change = context.change(&format!("rename {outcome}"))?;
     let request = v1::RenameSnapshotRequest { name: Some(name.to_api()), to, request_id: request_id() };
-    context.control()?.call(request, Rpc::rename_snapshot).await?;
-    Ok(Output::message("snapshot.rename/1", format!("Renamed {change}")))
+    change.send(request, Rpc::rename_snapshot).await?;
+    Ok(change.report(Output::message("snapshot.rename/1", format!("Renamed {outcome}"))))
 }
 
 async fn delete(context: &Context, names: &[SnapshotName]) -> Result<Output> {
-    if let Some(output) = context.confirm(&format!("delete {}", describe(names)), &list(names))? {
-        return Ok(output);
-    }
-    let control = context.control()?;
+    let change = context.destructive_change(&format!("delete {}", describe(names)), &list(names))?;
     for (index, name) in names.iter().enumerate() {
         let request = v1::DeleteSnapshotRequest { name: Some(name.to_api()), request_id: request_id() };
-        let result = control.call(request, Rpc::delete_snapshot).await;
-        result.map_err(|error| CliError::from(error).after_completing(&names[..index]))?;
+        let result = change.send(request, Rpc::delete_snapshot).await;
+        result.map_err(|error| change.failed_after(&names[..index], error))?;
     }
-    Ok(Output::message("snapshot.delete/1", format!("Deleted {}", describe(names))))
+    Ok(change.report(Output::message("snapshot.delete/1", format!("Deleted {}", describe(names)))))
 }
 
 /// Protects a snapshot until `until_ms` (since the Unix epoch). 0 removes the protection.
@@ -390,13 +381,11 @@ async fn protect(
         0 => ("remove", "Removed", format!("the protection of snapshot {name}")),
         _ => ("protect", "Protected", format!("snapshot {name} until {}", format_date(until_ms))),
     };
-    if let Some(output) = context.preview(&format!("{verb} {object}")) {
-        return Ok(output);
-    }
+    let change = context.change(&format!("{verb} {object}"))?;
     let (name, force) = (Some(name.to_api()), force.unwrap_or_default());
     let request = v1::ProtectSnapshotRequest { name, until_ms, force, request_id: request_id() };
-    context.control()?.call(request, Rpc::protect_snapshot).await?;
-    Ok(Output::message("snapshot.protect/1", format!("{past_tense} {object}")))
+    change.send(request, Rpc::protect_snapshot).await?;
+    Ok(change.report(Output::message("snapshot.protect/1", format!("{past_tense} {object}"))))
 }
 
 async fn label(context: &Context, name: &SnapshotName, labels: &[String]) -> Result<Output> {
@@ -411,14 +400,11 @@ async fn label(context: &Context, name: &SnapshotName, labels: &[String]) -> Res
             return Err(CliError::usage(format!("invalid label \"{label}\""), fix));
         }
     }
-    if let Some(output) = context.preview(&format!("update the labels of snapshot {name}: {}", list(labels)))
-    {
-        return Ok(output);
-    }
+    let change = context.change(&format!("update the labels of snapshot {name}: {}", list(labels)))?;
     let request =
         v1::LabelSnapshotRequest { name: Some(name.to_api()), set, remove, request_id: request_id() };
-    context.control()?.call(request, Rpc::label_snapshot).await?;
-    Ok(Output::message("snapshot.label/1", format!("Updated the labels of snapshot {name}")))
+    change.send(request, Rpc::label_snapshot).await?;
+    Ok(change.report(Output::message("snapshot.label/1", format!("Updated the labels of snapshot {name}"))))
 }
 
 #[cfg(test)]

@@ -123,6 +123,18 @@ async fn spawn_and_wait(cluster: &DevCluster, daemons: &[Daemon], spawned: &mut 
     wait_for_nodes(cluster, &Control::new(cluster.endpoints()?, READY_TIMEOUT)?, spawned).await
 }
 
+/// Checks that [`down`] would accept the cluster.
+///
+/// # Errors
+///
+/// Fails if there is no cluster, or if it is incomplete and `wipe` is not set.
+pub fn check_down(cluster: &DevCluster, wipe: bool) -> Result<()> {
+    match cluster.info() {
+        Err(DevError::Incomplete(_)) if wipe => Ok(()),
+        info => info.map(drop),
+    }
+}
+
 /// Stops all daemons and returns those that were running. With `wipe`, also deletes the cluster's files.
 ///
 /// # Errors

@@ -10,9 +10,9 @@ mod process;
 mod up;
 
 pub use layout::{ClusterInfo, Daemon, DevCluster, Role};
-pub use lifecycle::{down, kill, resolve, start};
+pub use lifecycle::{check_down, down, kill, resolve, start};
 pub use process::{Process, ProcessState, Signal, sibling_program};
-pub use up::{DEFAULT_NODES, Options, up};
+pub use up::{DEFAULT_NODES, Options, check_up, up};
 
 use client::control::ControlError;
 use proto::text::format_size;

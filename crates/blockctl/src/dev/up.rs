@@ -32,19 +32,22 @@ pub struct Options {
     pub settings: Vec<(String, String)>,
 }
 
-/// Creates the cluster or restarts it, and waits until it is ready.
+impl Options {
+    fn for_new_cluster(&self) -> (u32, u64) {
+        (self.nodes.unwrap_or(DEFAULT_NODES), self.drive_size.unwrap_or(DEFAULT_DRIVE_SIZE))
+    }
+}
+
+/// Makes the checks of [`up`] that need no running daemon, and returns the existing cluster, if any.
 ///
 /// # Errors
 ///
-/// Fails if the directory is unsuitable, `options` contradict an existing cluster, or a daemon does not
-/// start. A cluster that this call began to create is then removed.
-pub async fn up(cluster: &DevCluster, options: &Options) -> Result<ClusterInfo> {
+/// Fails if the directory is unsuitable, or `options` contradict an existing cluster.
+pub fn check_up(cluster: &DevCluster, options: &Options) -> Result<Option<ClusterInfo>> {
     let info = match cluster.info() {
         Err(DevError::NoCluster(_)) => {
-            let nodes = options.nodes.unwrap_or(DEFAULT_NODES);
-            let drive_size = options.drive_size.unwrap_or(DEFAULT_DRIVE_SIZE);
-            check_preconditions(cluster, nodes, drive_size)?;
-            return Creation::begin(cluster, nodes)?.run(drive_size, &options.settings).await;
+            let (nodes, drive_size) = options.for_new_cluster();
+            return check_preconditions(cluster, nodes, drive_size).map(|()| None);
         }
         result => result?,
     };
@@ -53,7 +56,21 @@ pub async fn up(cluster: &DevCluster, options: &Options) -> Result<ClusterInfo> 
     {
         return Err(DevError::SizeMismatch { nodes, drive_size });
     }
-    start(cluster, &Daemon::all(nodes)).await?;
+    Ok(Some(info))
+}
+
+/// Creates the cluster or restarts it, and waits until it is ready.
+///
+/// # Errors
+///
+/// Fails if the directory is unsuitable, `options` contradict an existing cluster, or a daemon does not
+/// start. A cluster that this call began to create is then removed.
+pub async fn up(cluster: &DevCluster, options: &Options) -> Result<ClusterInfo> {
+    let Some(info) = check_up(cluster, options)? else {
+        let (nodes, drive_size) = options.for_new_cluster();
+        return Creation::begin(cluster, nodes)?.run(drive_size, &options.settings).await;
+    };
+    start(cluster, &Daemon::all(info.nodes)).await?;
     apply_settings(&Control::new(cluster.endpoints()?, READY_TIMEOUT)?, &options.settings).await?;
     Ok(info)
 }

@@ -5,6 +5,7 @@
 
 use super::input::invalid_stream;
 use super::{Cluster, Ranges, check_comparable, nbd_error, ranges_with_flag, windows};
+use crate::change::check_creatable;
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
 use crate::output::Output;
@@ -48,6 +49,10 @@ pub fn export(
     let base = base.map(|base| cluster.snapshot(base)).transpose()?;
     base.as_ref().map(|base| check_comparable(base, &snapshot)).transpose()?;
     let header = stream_header(&cluster, &snapshot, base.as_ref())?;
+    if let Some(output) = context.preview(&format!("export {name} to {}", path.display())) {
+        Sink::check(path, resume, &header)?;
+        return cluster.query(&name.to_string()).map(|()| output);
+    }
     let mut sink = Sink::open(path, resume, &header)?;
     let (file, to_stdout) = (path.display().to_string(), sink.file.is_none());
     let (totals, text) = match sink.writer(&header)? {
@@ -122,6 +127,18 @@ struct Sink {
 }
 
 impl Sink {
+    /// Fails as [`Sink::open`] would, but leaves the destination unchanged.
+    fn check(path: &Path, resume: bool, header: &Begin) -> Result<()> {
+        if path == Path::new("-") {
+            Sink::open(path, resume, header).map(drop)
+        } else if resume && path.exists() {
+            let file = File::options().read(true).write(true).open(path);
+            scan_existing(&mut file.map_err(|error| open_error(path, &error))?, path, header).map(drop)
+        } else {
+            check_creatable(path).map_err(|error| open_error(path, &error))
+        }
+    }
+
     /// Opens the destination. With `resume`, truncates the file after its last intact frame.
     fn open(path: &Path, resume: bool, header: &Begin) -> Result<Sink> {
         let name = path.display().to_string();
@@ -130,12 +147,7 @@ impl Sink {
             let error = CliError::usage("cannot resume an export to standard output", "export to a file");
             return if resume { Err(error) } else { Ok(sink) };
         }
-        let io_error = |error: std::io::Error| match (error.kind(), CliError::io(path.display(), &error)) {
-            (ErrorKind::AlreadyExists, error) => {
-                error.fix("continue it with --resume, or choose another file")
-            }
-            (_, error) => error,
-        };
+        let io_error = |error| open_error(path, &error);
         let file = File::options()
             .read(true)
             .write(true)
@@ -174,16 +186,23 @@ impl Sink {
             None => std::io::stdout().write_all(buffer),
         };
         buffer.clear();
-        self.check(result)
+        self.note_failure(result)
     }
 
     fn sync(&mut self) -> Result<()> {
-        self.check(self.file.as_ref().map_or_else(|| std::io::stdout().flush(), File::sync_all))
+        self.note_failure(self.file.as_ref().map_or_else(|| std::io::stdout().flush(), File::sync_all))
     }
 
-    fn check(&mut self, result: std::io::Result<()>) -> Result<()> {
+    fn note_failure(&mut self, result: std::io::Result<()>) -> Result<()> {
         self.failed |= result.is_err();
         result.map_err(|error| CliError::io(&self.name, &error))
+    }
+}
+
+fn open_error(path: &Path, error: &std::io::Error) -> CliError {
+    match (error.kind(), CliError::io(path.display(), error)) {
+        (ErrorKind::AlreadyExists, error) => error.fix("continue it with --resume, or choose another file"),
+        (_, error) => error,
     }
 }
 

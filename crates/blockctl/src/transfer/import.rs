@@ -8,6 +8,7 @@
 
 use super::input::ValidatedStream;
 use super::{CONTROL_TIMEOUT, Cluster, changed_ranges, interrupt, nbd_error, parse_snapshot_id};
+use crate::change::Change;
 use crate::commands::volume::wait_for;
 use crate::context::Context;
 use crate::error::{CliError, INTERRUPTED, Result, exit};
@@ -49,10 +50,10 @@ pub fn import(context: &Context, socket: &Path, file: &Path, volume: &str) -> Re
         ),
         Some(base) => format!("apply the changes from {} to {} to volume {volume}", base.name, to.name),
     };
-    if let Some(output) = context.preview(&action) {
-        return Ok(output);
-    }
     let import = Import { cluster: Cluster::new(context, socket)?, stream: &stream, volume };
+    if context.dry_run {
+        return import.dry_run(&context.change(&action)?);
+    }
     match from {
         None => import.full()?,
         Some(base) => import.incremental(base)?,
@@ -78,16 +79,44 @@ struct Import<'a> {
 }
 
 impl Import<'_> {
-    fn full(&self) -> Result<()> {
-        let (volume, header) = (self.volume, &self.stream.header);
-        interrupt::defer();
-        let request = v1::CreateVolumeRequest {
-            name: volume.into(),
-            size: header.size,
-            chunk_bytes: 1 << header.chunk_shift,
+    /// Makes all checks except the comparison of the volume with its base snapshot, which would attach it.
+    fn dry_run(&self, change: &Change) -> Result<Output> {
+        let runtime = &self.cluster.runtime;
+        if let Some(base) = &self.stream.header.from {
+            self.find_base(base)?;
+            self.wait_until_detached()?;
+            self.cluster.query(self.volume)?;
+            runtime.block_on(change.send(self.snapshot_request(), Rpc::create_snapshots))?;
+        } else {
+            runtime.block_on(change.send(self.volume_request(), Rpc::create_volume))?;
+        }
+        Ok(change.preview())
+    }
+
+    fn volume_request(&self) -> v1::CreateVolumeRequest {
+        v1::CreateVolumeRequest {
+            name: self.volume.into(),
+            size: self.stream.header.size,
+            chunk_bytes: 1 << self.stream.header.chunk_shift,
             request_id: request_id(),
             ..Default::default()
-        };
+        }
+    }
+
+    /// Returns the request that creates the snapshot, with the ID that it has in the stream.
+    fn snapshot_request(&self) -> v1::CreateSnapshotsRequest {
+        let to = &self.stream.header.to;
+        v1::CreateSnapshotsRequest {
+            names: vec![SnapshotName::new(self.volume, &to.name).to_api()],
+            ids: vec![parse_snapshot_id(&to.id).expect("the ID was validated with the stream")],
+            request_id: request_id(),
+            ..Default::default()
+        }
+    }
+
+    fn full(&self) -> Result<()> {
+        let (volume, request) = (self.volume, self.volume_request());
+        interrupt::defer();
         // If this fails, nothing must be deleted: the name may belong to an existing volume.
         self.cluster.call(request, Rpc::create_volume)?;
         let ready =
@@ -228,15 +257,9 @@ impl Import<'_> {
         Ok(())
     }
 
-    /// Writes the stream to the volume and then creates the snapshot, with the ID that it has in the stream.
+    /// Writes the stream to the volume and then creates the snapshot.
     fn write_and_snapshot(&self, mut client: Client) -> Result<()> {
-        let to = &self.stream.header.to;
-        let request = v1::CreateSnapshotsRequest {
-            names: vec![SnapshotName::new(self.volume, &to.name).to_api()],
-            ids: vec![parse_snapshot_id(&to.id).expect("the ID was validated with the stream")],
-            request_id: request_id(),
-            ..Default::default()
-        };
+        let request = self.snapshot_request();
         let result = self.write(&mut client).and_then(|()| self.cluster.call(request, Rpc::create_snapshots));
         client.disconnect();
         result.map(drop)

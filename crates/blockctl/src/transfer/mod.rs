@@ -78,6 +78,13 @@ impl Cluster {
         self.runtime.block_on(volume::fetch(&self.control, name))
     }
 
+    /// Checks that the node offers an export, without opening it.
+    fn query(&self, export: &str) -> Result<()> {
+        Client::query(&Uri::unix(&self.socket, export), Settings::default())
+            .map(drop)
+            .map_err(nbd_error(export))
+    }
+
     /// Opens an export. Its block status reports holes and zeroes.
     fn connect(&self, export: &str) -> Result<Client> {
         Client::connect(&Uri::unix(&self.socket, export), Settings::default()).map_err(nbd_error(export))

@@ -38,24 +38,6 @@ fn a_dry_run_describes_the_action_and_changes_nothing() {
         (&["dev", "down"], "Would stop all daemons in "),
         (&["dev", "down", "--wipe"], "Would delete the cluster in "),
         (&["dev", "up"], "Would start 1 node in "),
-        (&["snapshot", "create", "v@a", "w@a", "--group"], "Would create snapshots v@a, w@a as a group\n"),
-        (&["snapshot", "delete", "v@a", "v@b"], "Would delete snapshots v@a, v@b\n"),
-        (
-            &["snapshot", "protect", "v@a", "--until", "2026-12-31"],
-            "Would protect snapshot v@a until 2026-12-31\n",
-        ),
-        (&["volume", "clone", "v@a", "c"], "Would create volume c as a clone of v@a\n"),
-        (&["volume", "clone", "v", "c"], "Would create volume c as a clone of v\n"),
-        (&["volume", "rollback", "v@a"], "Would roll volume v back to v@a\n"),
-        (&["volume", "delete", "v", "--now"], "Would permanently delete volume v\n"),
-        (&["volume", "restore", "v12", "--as", "w"], "Would restore volume v12 as w\n"),
-        (&["policy", "create", "p", "--schedule", "daily", "--keep-last", "3"], "Would create policy p\n"),
-        (&["policy", "attach", "p", "v", "w"], "Would attach policy p to v, w\n"),
-        (&["policy", "delete", "p"], "Would delete policy p\n"),
-        (&["volume", "quota", "v", "--snapshots", "5"], "Would set the quota of volume v to 5 snapshots\n"),
-        (&["volume", "purge", "v"], "Would permanently erase volume v from the trash\n"),
-        (&["volume", "delete", "v", "--with-snapshots"], "Would delete volume v and its snapshots\n"),
-        (&["load", "nbd+unix:///v?socket=/nowhere", "--log", log], "Would overwrite volume v for "),
     ] {
         let output = blockctl(dir.path(), &[&["--dry-run"], args].concat());
         assert!(
@@ -65,6 +47,8 @@ fn a_dry_run_describes_the_action_and_changes_nothing() {
         );
         assert!(process.try_wait().unwrap().is_none(), "{args:?}");
     }
+    let output = blockctl(dir.path(), &["--dry-run", "load", "nbd+unix:///v?socket=/nowhere", "--log", log]);
+    assert!(output_text(&output).contains("E1940"), "{}", output_text(&output));
     assert!(!Path::new(log).exists() && dir.path().join("cluster.json").exists());
     assert!(!dir.path().join("m1/pid").exists());
     let output = blockctl(dir.path(), &["--dry-run", "dev", "kill", "n7"]);

@@ -51,6 +51,9 @@ struct Arguments {
     /// are added [default: the size known to the drives]
     #[arg(long, value_parser = parse_size, requires = "volume")]
     size: Option<u64>,
+    /// Check the drives, the volume and the image file, but recover nothing.
+    #[arg(long)]
+    dry_run: bool,
 }
 
 fn main() -> ExitCode {
@@ -79,7 +82,8 @@ fn run() -> anyhow::Result<ExitCode> {
             let file = file.with_context(|| {
                 format!("cannot create {} (remove it if an interrupted run left it behind)", part.display())
             })?;
-            let size = arguments.size.unwrap_or_else(|| salvage.size(branch));
+            let size =
+                if arguments.dry_run { 0 } else { arguments.size.unwrap_or_else(|| salvage.size(branch)) };
             let mut last_report = Instant::now();
             let progress = |done: u64| {
                 if last_report.elapsed() >= PROGRESS_INTERVAL {
@@ -88,7 +92,7 @@ fn run() -> anyhow::Result<ExitCode> {
                 }
             };
             let report = salvage.write_image(branch, generation, size, &file, progress);
-            if report.is_err() {
+            if report.is_err() || arguments.dry_run {
                 let _ = std::fs::remove_file(&part);
             }
             let report = report.with_context(|| format!("cannot write {}", out.display()))?;
@@ -99,8 +103,10 @@ fn run() -> anyhow::Result<ExitCode> {
                     part.display()
                 );
             }
-            std::fs::rename(&part, out)
-                .with_context(|| format!("cannot rename the image to {}", out.display()))?;
+            if !arguments.dry_run {
+                std::fs::rename(&part, out)
+                    .with_context(|| format!("cannot rename the image to {}", out.display()))?;
+            }
             let complete = report.lost.is_empty() && report.stale.is_empty() && report.parentless.is_empty();
             (describe_image(branch, size, &report), complete)
         }

@@ -247,6 +247,8 @@ pub struct SnapshotSpec {
 pub enum AdminResponse {
     /// The request has no result to return.
     Done,
+    /// The request was a dry run, and its command would have succeeded.
+    DryRunPassed,
     /// The new cluster's ID and join token.
     ClusterCreated { cluster: ClusterId, token: String },
     /// The cluster's status.

@@ -8,7 +8,7 @@
 
 use crate::api::admin::{AdminRequest, SnapshotName};
 use crate::api::answer::Response;
-use crate::api::command::{Op, Plan, SnapshotItem};
+use crate::api::command::{Command, Op, Plan, SnapshotItem};
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::{check_copies, check_name, check_size};
 use crate::leader::planner::placement::Placer;
@@ -90,6 +90,10 @@ impl Service {
         }
         match self.fork_command(state, &mut queued) {
             Ok(Some(op)) => drop(self.propose_for_admin(queued.token, queued.id, op)),
+            Ok(None) if queued.snapshot_proposed && self.dry_runs.contains(queued.token) => {
+                let (with_snapshot, _) = self.dry_runs.evaluate(queued.token, state);
+                self.fork_step(&with_snapshot, queued);
+            }
             Ok(None) => self.clones.queue.push_back(queued),
             Err(refusal) => self.respond_to_admin(queued.token, Err(refusal)),
         }
@@ -197,7 +201,12 @@ impl Service {
         }
         let generation = state.branches()[&branch].generation;
         let op = Op::ForkPoint { volume, branch, generation, id, name };
-        self.propose_internal(ProposalKey::ForkPoint(queued.token), op);
+        if self.dry_runs.contains(queued.token) {
+            let command = Command { at_ms: self.stamp_ms(), request: None, op };
+            self.dry_runs.record(queued.token, command, None);
+        } else {
+            self.propose_internal(ProposalKey::ForkPoint(queued.token), op);
+        }
         queued.snapshot_proposed = true;
         Ok(Progress::Wait)
     }

@@ -17,6 +17,7 @@
 mod clocks;
 mod clone;
 mod corruption;
+mod dry_run;
 mod liveness;
 pub(crate) mod planner;
 mod policy;

@@ -18,6 +18,7 @@ use crate::api::command::{Command, Op};
 use crate::api::refusal::AdminRefusal;
 use crate::leader::clocks::Clocks;
 use crate::leader::clone::CloneTracker;
+use crate::leader::dry_run::DryRuns;
 use crate::leader::liveness::Liveness;
 use crate::leader::planner::Planner;
 use crate::leader::policy::PolicyScheduler;
@@ -59,6 +60,18 @@ pub enum ServiceEvent {
         /// Identifies the response.
         token: Token,
         /// Set for requests that change something, to make retries idempotent.
+        id: Option<RequestId>,
+        /// The administrator's request.
+        request: AdminRequest,
+    },
+    /// Like `Admin`, but no command is proposed for the request. The response to a change is its refusal, or
+    /// [`AdminResponse::DryRunPassed`].
+    DryRun {
+        /// Identifies the response.
+        token: Token,
+        /// Identifies the dry run. The request is evaluated as if the run's earlier requests had taken effect.
+        run: RequestId,
+        /// Identifies the request within the run, so that a retry replaces it.
         id: Option<RequestId>,
         /// The administrator's request.
         request: AdminRequest,
@@ -172,6 +185,7 @@ pub struct Service {
     pub(crate) planner: Planner,
     pub(crate) seals: SealTracker,
     pub(crate) clones: CloneTracker,
+    pub(crate) dry_runs: DryRuns,
     pub(crate) trash_timer: TrashTimer,
     pub(crate) runs: PolicyScheduler,
     pub(crate) clocks: Clocks,
@@ -220,6 +234,10 @@ impl Service {
         match event {
             ServiceEvent::Node { from, token, request } => self.node_request(state, from, token, request),
             ServiceEvent::Admin { token, id, request } => self.admin_request(state, token, id, request),
+            ServiceEvent::DryRun { token, run, id, request } => {
+                self.dry_runs.begin(token, run, id);
+                self.admin_request(state, token, None, request);
+            }
             ServiceEvent::Applied { proposal, response, .. } => self.applied(state, proposal, response),
             ServiceEvent::ProposalFailed { proposal } => self.failed(proposal),
             ServiceEvent::BecameLeader => {
@@ -259,6 +277,7 @@ impl Service {
             ServiceEvent::StateChanged | ServiceEvent::Wake => {}
         }
         self.maintain(state);
+        self.finish_dry_runs(state);
     }
 
     /// Returns the next effect to perform.
@@ -311,7 +330,12 @@ impl Service {
         let proposal = Proposal(self.next_proposal);
         self.pending.insert(proposal, waiter);
         let command = Command { at_ms: self.stamp_ms(), request, op };
-        self.effects.push_back(ServiceEffect::Propose { proposal, command });
+        match waiter {
+            Waiter::Admin(token) if self.dry_runs.contains(token) => {
+                self.dry_runs.record(token, command, Some(proposal))
+            }
+            _ => self.effects.push_back(ServiceEffect::Propose { proposal, command }),
+        }
         proposal
     }
 
@@ -335,7 +359,7 @@ impl Service {
         self.internal.values().any(|k| *k == key)
     }
 
-    fn applied(&mut self, state: &MetaState, proposal: Proposal, response: Response) {
+    pub(super) fn applied(&mut self, state: &MetaState, proposal: Proposal, response: Response) {
         let internal = self.internal.remove(&proposal);
         self.seals.ended(proposal);
         if let (Some(ProposalKey::PolicyRun(volume, policy)), Response::Admin(response)) =
@@ -366,7 +390,7 @@ impl Service {
     }
 
     /// Reports an unknown outcome. A node retries by itself, and an administrator gets an error.
-    fn failed(&mut self, proposal: Proposal) {
+    pub(super) fn failed(&mut self, proposal: Proposal) {
         self.internal.remove(&proposal);
         self.seals.ended(proposal);
         match self.pending.remove(&proposal) {
@@ -382,9 +406,11 @@ impl Service {
         self.effects.push_back(ServiceEffect::RespondToNode { token, response });
     }
     pub(crate) fn respond_to_admin(&mut self, token: Token, response: Result<AdminResponse, AdminRefusal>) {
+        self.dry_runs.end(token);
         self.effects.push_back(ServiceEffect::RespondToAdmin { token, response: Some(response) });
     }
     pub(crate) fn respond_not_leader(&mut self, token: Token) {
+        self.dry_runs.end(token);
         self.effects.push_back(ServiceEffect::RespondToAdmin { token, response: None });
     }
     pub(crate) fn push(&mut self, node: NodeId, update: WatchUpdate) {

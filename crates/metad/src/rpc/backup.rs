@@ -126,6 +126,7 @@ impl Backups {
             token: cluster.token.clone(),
             volumes: state.volumes().len() as u64,
         };
+        super::dry_run::stop()?;
         let log_id = LogId::new(CommittedLeaderId::new(1, FICTITIOUS_LEADER), state.header().applied.0 - 1);
         let nodes = BTreeMap::from([(self.id, BasicNode::new(&self.address))]);
         let membership = Membership::new(vec![BTreeSet::from([self.id])], nodes);

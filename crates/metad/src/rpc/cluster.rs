@@ -5,6 +5,7 @@
 
 use super::backup::{Backups, PartStream};
 use super::convert::{self, request_id};
+use super::dry_run;
 use super::leadership::Leadership;
 use super::members::Members;
 use super::node::shutting_down;
@@ -81,11 +82,17 @@ fn unexpected(response: &AdminResponse) -> Status {
 
 impl ClusterRpc {
     /// Confirms leadership, which makes the request linearizable, and executes it. `id` is the request id and
-    /// may be empty.
+    /// may be empty. A dry run ends here, with a status, if the request would change something.
     async fn execute(&self, id: &[u8], request: AdminRequest) -> Result<AdminResponse, Status> {
         let id = request_id(id)?;
         self.leadership.confirm().await?;
-        match self.driver.handle_admin_request(id, request).await.map_err(shutting_down)? {
+        match self
+            .driver
+            .handle_admin_request(dry_run::current(), id, request)
+            .await
+            .map_err(shutting_down)?
+        {
+            Some(Ok(AdminResponse::DryRunPassed)) => Err(api::dry_run::passed()),
             Some(response) => response.map_err(|refusal| refused(&refusal)),
             None => Err(self.leadership.check().err().unwrap_or_else(|| api::error::not_leader(None))),
         }
@@ -180,6 +187,7 @@ impl ClusterRpc {
 impl ClusterService for ClusterRpc {
     async fn init(&self, request: Request<v1::InitRequest>) -> RpcResult<v1::InitResponse> {
         let args = request.into_inner();
+        meta::validate::check_name(&args.name).map_err(|e| refused(&e))?;
         self.members.form_group(&args.members).await?;
         let op = AdminRequest::ClusterInit {
             cluster: ClusterId(random_id()?),

@@ -3,6 +3,7 @@
 //! Every new member is contacted first to verify its id and cluster, because a wrong member could cost the
 //! group its quorum.
 
+use super::dry_run;
 use super::internal;
 use super::leadership::Leadership;
 use super::quorum::{self, Peer};
@@ -170,6 +171,7 @@ impl Members {
         nodes.entry(self.id).or_insert_with(|| BasicNode::new(&self.address));
         if !self.raft.is_initialized().await.map_err(internal)? {
             self.verify_all(&nodes).await?;
+            dry_run::stop()?;
         }
         match self.raft.initialize(nodes).await {
             // The group already exists, because this is a retry or another member was initialized too.
@@ -208,6 +210,7 @@ impl Members {
             }
             return self.change(ChangeMembers::SetNodes(BTreeMap::from([(id, node)]))).await;
         }
+        dry_run::stop()?;
         let behind =
             || Status::deadline_exceeded("the new metad did not catch up in time and remains a learner");
         let added = tokio::time::timeout(CATCH_UP_TIMEOUT, self.raft.add_learner(id, node, false)).await;
@@ -321,6 +324,7 @@ impl Members {
     }
 
     async fn change(&self, change: ChangeMembers<MetadId, BasicNode>) -> Result<(), Status> {
+        dry_run::stop()?;
         self.raft.change_membership(change, false).await.map_err(|e| self.membership_error(e)).map(drop)
     }
 

@@ -6,6 +6,7 @@
 pub mod backup;
 pub mod cluster;
 mod convert;
+pub mod dry_run;
 pub mod leadership;
 pub mod members;
 pub mod node;

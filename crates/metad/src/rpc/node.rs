@@ -92,7 +92,7 @@ impl NodeRpc {
     }
 
     async fn admin(&self, request: AdminRequest) -> Result<AdminResponse, Status> {
-        match self.driver.handle_admin_request(None, request).await.map_err(shutting_down)? {
+        match self.driver.handle_admin_request(None, None, request).await.map_err(shutting_down)? {
             None => Err(self.leadership.check().err().unwrap_or_else(|| api::error::not_leader(None))),
             Some(result) => result.map_err(|refusal| refused(&refusal)),
         }

@@ -10,6 +10,7 @@
 //! The file is written under a temporary name and renamed after it is flushed, so it is never seen
 //! incomplete.
 
+use crate::change::{Change, check_creatable};
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
 use crate::output::{Output, ago, count};
@@ -37,6 +38,8 @@ const TRAILER_BYTES: u64 = 12;
 const HEADER_BYTES_MAX: u64 = 4096;
 /// The time that a metad may take to load the state and become the leader.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(300);
+/// The time that a metad may take to report its identity.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The first line of a backup file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -70,9 +73,7 @@ pub struct Backup {
 impl Backup {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let (path, file) = (&self.file, self.file.display());
-        if let Some(output) = context.preview(&format!("back up the cluster's metadata to {file}")) {
-            return Ok(output);
-        }
+
         if path.exists() {
             return Err(CliError::new(1926, exit::CONFLICT, format!("{file} already exists"))
                 .cause("a backup never overwrites a file")
@@ -81,6 +82,9 @@ impl Backup {
         let io_error = |error| CliError::io(&file, &error);
         let request = v1::BackupRequest { allow_stale: self.allow_stale };
         let mut parts = context.control()?.call(request, Rpc::backup).await?;
+        if let Some(output) = context.preview(&format!("back up the cluster's metadata to {file}")) {
+            return check_creatable(path).map(|()| output).map_err(io_error);
+        }
         let partial = path.with_added_extension("part");
         let result = download(&partial, &mut parts).await.and_then(|header| {
             std::fs::rename(&partial, path).map_err(io_error)?;
@@ -234,11 +238,10 @@ impl Restore {
         let (address, name) = (first_endpoint(context)?, &backup.header.name);
         let age = ago(backup.header.taken_ms);
         let action = format!("restore cluster {name} on {address} from a backup taken {age} {WARNING}");
-        if let Some(output) = context.confirm(&action, name)? {
-            return Ok(output);
-        }
-        let restored = call_once(&address, RESTORE_TIMEOUT, backup.into_stream(), Rpc::restore).await?;
-        self.metads.join(context, &restored).await
+        let change = context.destructive_change(&action, name)?;
+        let restored =
+            change.send_once(&address, RESTORE_TIMEOUT, backup.into_stream(), Rpc::restore).await?;
+        self.metads.finish(context, &change, restored).await
     }
 }
 
@@ -268,12 +271,10 @@ impl RecoverFromDrives {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let (address, name) = (first_endpoint(context)?, self.name);
         let action = format!("rebuild the metadata of cluster {name} on {address} from the drives {WARNING}");
-        if let Some(output) = context.confirm(&action, &name)? {
-            return Ok(output);
-        }
+        let change = context.destructive_change(&action, &name)?;
         let request = v1::RecoverRequest { cluster: self.cluster.to_vec(), name };
-        let restored = call_once(&address, RESTORE_TIMEOUT, request, Rpc::recover_from_drives).await?;
-        self.metads.join(context, &restored).await
+        let restored = change.send_once(&address, RESTORE_TIMEOUT, request, Rpc::recover_from_drives).await?;
+        self.metads.finish(context, &change, restored).await
     }
 }
 
@@ -297,6 +298,30 @@ struct NewMetads {
 }
 
 impl NewMetads {
+    /// Completes a restore. Without a response it was a dry run, and the metads are only checked.
+    async fn finish(
+        &self,
+        context: &Context,
+        change: &Change,
+        restored: Option<v1::RestoreResponse>,
+    ) -> Result<Output> {
+        if let Some(restored) = restored {
+            return self.join(context, &restored).await;
+        }
+        for (id, address) in &self.metad {
+            let cause = match call_once(address, PROBE_TIMEOUT, v1::MetadRequest {}, Rpc::metad).await {
+                Ok(info) if info.id != *id => format!("the metad at {address} has ID {}", info.id),
+                Ok(info) if !info.cluster.is_empty() => "its state_dir is not empty".into(),
+                Ok(_) => continue,
+                Err(_) => format!("it does not respond at {address}"),
+            };
+            let message = format!("metad {id} would not join the restored cluster");
+            let fix = "start the metad with an empty state_dir, and check its ID and address";
+            return Err(CliError::new(1917, exit::PRECONDITION, message).cause(cause).fix(fix));
+        }
+        Ok(change.preview())
+    }
+
     /// Adds these metads to the restored cluster one at a time, and reports the result of the whole restore.
     async fn join(&self, context: &Context, restored: &v1::RestoreResponse) -> Result<Output> {
         let (name, token) = (&restored.name, &restored.token);

@@ -88,30 +88,23 @@ impl Command {
         match self {
             Command::Init { name, metad } => init(context, name, metad).await,
             Command::Join { token, id, address } => {
-                if let Some(output) = context.preview(&format!("add metad {id} at {address} to the cluster"))
-                {
-                    return Ok(output);
-                }
+                let change = context.change(&format!("add metad {id} at {address} to the cluster"))?;
                 let request = v1::AddMetadRequest { id, address: address.clone(), token };
-                context.control()?.with_timeout(JOIN_TIMEOUT).call(request, Rpc::add_metad).await?;
-                Ok(Output::message("cluster.join/1", format!("Added metad {id} at {address}")))
+                let change = change.with_timeout(JOIN_TIMEOUT);
+                change.send(request, Rpc::add_metad).await?;
+                Ok(change.report(Output::message("cluster.join/1", format!("Added metad {id} at {address}"))))
             }
             Command::Leave { id } => {
                 let action = format!("remove metad {id} from the cluster");
-                if let Some(output) = context.confirm(&action, &id.to_string())? {
-                    return Ok(output);
-                }
-                context.control()?.call(v1::RemoveMetadRequest { id }, Rpc::remove_metad).await?;
-                Ok(Output::message("cluster.leave/1", format!("Removed metad {id}")))
+                let change = context.destructive_change(&action, &id.to_string())?;
+                change.send(v1::RemoveMetadRequest { id }, Rpc::remove_metad).await?;
+                Ok(change.report(Output::message("cluster.leave/1", format!("Removed metad {id}"))))
             }
             Command::Status => status::run(context).await,
             Command::Balance => {
-                if let Some(output) = context.preview("balance replicas over the drives") {
-                    return Ok(output);
-                }
-                let (control, request) =
-                    (context.control()?, v1::BalanceRequest { request_id: request_id() });
-                Ok(job::started("cluster.balance/1", &control.call(request, Rpc::balance).await?))
+                let change = context.change("balance replicas over the drives")?;
+                let job = change.send(v1::BalanceRequest { request_id: request_id() }, Rpc::balance).await?;
+                Ok(job.map_or_else(|| change.preview(), |job| job::started("cluster.balance/1", &job)))
             }
             Command::Orphans => orphans::list(context).await,
             Command::Backup(args) => args.run(context).await,
@@ -129,13 +122,12 @@ impl Command {
 }
 
 async fn init(context: &Context, name: String, metads: Vec<(u64, String)>) -> Result<Output> {
-    if let Some(output) = context.preview(&format!("create cluster {name}")) {
-        return Ok(output);
-    }
+    let change = context.change(&format!("create cluster {name}"))?;
     let member = |(id, address)| v1::MetadMember { id, address, voter: true, matched: None };
     let members = metads.into_iter().map(member).collect();
     let request = v1::InitRequest { name: name.clone(), members, request_id: request_id() };
-    let created = context.control()?.call(request, Rpc::init).await?;
+    let Some(created) = change.send(request, Rpc::init).await? else { return Ok(change.preview()) };
+
     let id = hex::encode(&created.cluster);
     let json = json!({"name": name, "cluster": id, "token": created.token});
     let details = details(&[("Cluster ID", id), ("Join token", created.token)]);
@@ -165,15 +157,17 @@ pub enum Config {
 
 impl Config {
     async fn run(self, context: &Context) -> Result<Output> {
-        let control = context.control()?;
         let (response, key) = match self {
-            Config::Get { key } => (control.call(v1::GetConfigRequest {}, Rpc::get_config).await?, key),
+            Config::Get { key } => {
+                (context.control()?.call(v1::GetConfigRequest {}, Rpc::get_config).await?, key)
+            }
             Config::Set { setting: (key, value) } => {
-                if let Some(output) = context.preview(&format!("set {key} to {value}")) {
-                    return Ok(output);
-                }
+                let change = context.change(&format!("set {key} to {value}"))?;
                 let request = v1::SetConfigRequest { key: key.clone(), value, request_id: request_id() };
-                (control.call(request, Rpc::set_config).await?, Some(key))
+                let Some(settings) = change.send(request, Rpc::set_config).await? else {
+                    return Ok(change.preview());
+                };
+                (settings, Some(key))
             }
         };
         let mut settings = response.settings;

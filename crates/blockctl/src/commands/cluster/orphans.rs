@@ -27,15 +27,16 @@ impl Adopt {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let Adopt { found, name } = self;
         let branch = parse_branch(&found)?;
-        if let Some(output) = context.preview(&format!("adopt found volume {found}")) {
-            return Ok(output);
-        }
+        let change = context.change(&format!("adopt found volume {found}"))?;
         let request =
             v1::AdoptVolumeRequest { branch, name: name.unwrap_or_default(), request_id: request_id() };
-        let control = context.control()?;
-        let id = control.call(request, Rpc::adopt_volume).await?.id;
+        let Some(v1::VolumeCreated { id }) = change.send(request, Rpc::adopt_volume).await? else {
+            return Ok(change.preview());
+        };
+
         // The volume is already adopted, so a failure to look up its name must not fail the command.
-        let list = control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await.unwrap_or_default();
+        let list =
+            change.control().call(v1::ListVolumesRequest {}, Rpc::list_volumes).await.unwrap_or_default();
         let volume = list.volumes.into_iter().find(|volume| volume.id == id);
         let name = volume.map_or_else(|| format!("v{id}"), |volume| volume.name);
         Ok(Output::message("cluster.adopt/1", format!("Adopted {found} as volume {name}")))
@@ -55,12 +56,14 @@ impl Discard {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let found = self.found;
         let branch = parse_branch(&found)?;
-        if let Some(output) = context.confirm(&format!("permanently erase found volume {found}"), &found)? {
-            return Ok(output);
-        }
+        let change =
+            context.destructive_change(&format!("permanently erase found volume {found}"), &found)?;
         let request = v1::DiscardFoundRequest { branch, request_id: request_id() };
-        context.control()?.call(request, Rpc::discard_found).await?;
-        Ok(Output::message("cluster.discard/1", format!("Discarded {found}; its replicas are being erased")))
+        change.send(request, Rpc::discard_found).await?;
+        Ok(change.report(Output::message(
+            "cluster.discard/1",
+            format!("Discarded {found}; its replicas are being erased"),
+        )))
     }
 }
 

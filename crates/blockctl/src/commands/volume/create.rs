@@ -69,10 +69,7 @@ impl Create {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let Create { name, size, copies, chunk_size, options } = self;
         let volume = format!("volume {name} ({}, {})", format_size(size), count(copies, "replica"));
-        if let Some(output) = context.preview(&format!("create {volume}")) {
-            return Ok(output);
-        }
-        let control = context.control()?;
+        let change = context.change(&format!("create {volume}"))?;
         // In this request and in the one for a clone, 0 selects metad's default.
         let request = v1::CreateVolumeRequest {
             name: name.clone(),
@@ -82,12 +79,15 @@ impl Create {
             min_in_sync: options.min_in_sync.unwrap_or(0),
             write_through: options.write_through,
             fail_when_degraded: options.fail_when_degraded,
-            near: options.near_node(&control).await?,
+            near: options.near_node(change.control()).await?,
             request_id: request_id(),
         };
-        let id = control.call(request, Rpc::create_volume).await?.id;
+        let Some(v1::VolumeCreated { id }) = change.send(request, Rpc::create_volume).await? else {
+            return Ok(change.preview());
+        };
+
         if !options.no_wait {
-            wait_until_ready(&control, &name).await?;
+            wait_until_ready(change.control(), &name).await?;
         }
         let json = json!({"name": name, "id": id, "size_bytes": size, "ready": !options.no_wait});
         Ok(Output::new("volume.create/1", json, format!("Created {volume}")))
@@ -129,10 +129,7 @@ impl CloneVolume {
         let CloneVolume { source, name, size, copies, options } = self;
         let source_name = if source.snapshot.is_empty() { source.volume.clone() } else { source.to_string() };
         let volume = format!("volume {name} as a clone of {source_name}");
-        if let Some(output) = context.preview(&format!("create {volume}")) {
-            return Ok(output);
-        }
-        let control = context.control()?.with_timeout(SEAL_TIMEOUT);
+        let change = context.change(&format!("create {volume}"))?.with_timeout(SEAL_TIMEOUT);
         let request = v1::CloneVolumeRequest {
             source: source.volume,
             snapshot: source.snapshot,
@@ -142,12 +139,15 @@ impl CloneVolume {
             min_in_sync: options.min_in_sync.unwrap_or(0),
             write_through: options.write_through,
             fail_when_degraded: options.fail_when_degraded,
-            near: options.near_node(&control).await?,
+            near: options.near_node(change.control()).await?,
             request_id: request_id(),
         };
-        let id = control.call(request, Rpc::clone_volume).await?.id;
+        let Some(v1::VolumeCreated { id }) = change.send(request, Rpc::clone_volume).await? else {
+            return Ok(change.preview());
+        };
+
         if !options.no_wait {
-            wait_until_ready(&control, &name).await?;
+            wait_until_ready(change.control(), &name).await?;
         }
         let json = json!({"name": name, "id": id, "source": source_name});
         Ok(Output::new("volume.clone/1", json, format!("Created {volume}")))
@@ -174,18 +174,19 @@ impl Rollback {
         let Rollback { snapshot, no_safety_snapshot } = self;
         let volume = &snapshot.volume;
         let action = format!("roll volume {volume} back to {snapshot}");
-        let preview = match no_safety_snapshot {
-            true => context.confirm(&format!("{action} and discard its current contents"), volume)?,
-            false => context.preview(&action),
-        };
-        if let Some(output) = preview {
-            return Ok(output);
+        let change = match no_safety_snapshot {
+            true => {
+                context.destructive_change(&format!("{action} and discard its current contents"), volume)?
+            }
+            false => context.change(&action)?,
         }
-        let control = context.control()?.with_timeout(SEAL_TIMEOUT);
+        .with_timeout(SEAL_TIMEOUT);
         let name = Some(snapshot.to_api());
         let request = v1::RollbackVolumeRequest { name, no_safety_snapshot, request_id: request_id() };
-        control.call(request, Rpc::rollback_volume).await?;
-        wait_until_ready(&control, volume).await?;
+        if change.send(request, Rpc::rollback_volume).await?.is_none() {
+            return Ok(change.preview());
+        }
+        wait_until_ready(change.control(), volume).await?;
         Ok(Output::message("volume.rollback/1", format!("Rolled volume {volume} back to {snapshot}")))
     }
 }

@@ -103,9 +103,7 @@ impl Migrate {
             (false, true) => format!("allow node {node} to take over volume {volume} by force"),
             (false, false) => format!("allow volume {volume} to migrate to node {node}"),
         };
-        if let Some(output) = context.preview(&action) {
-            return Ok(output);
-        }
+        let change = context.change(&action)?;
         let force = force.unwrap_or_default();
         let request = v1::MigrateVolumeRequest {
             name: volume.clone(),
@@ -113,8 +111,10 @@ impl Migrate {
             force,
             request_id: request_id(),
         };
-        let attached_elsewhere = context.control()?.call(request, Rpc::migrate_volume).await?.reached;
-        let message = match (attached_elsewhere, forced) {
+        let Some(attached_elsewhere) = change.send(request, Rpc::migrate_volume).await? else {
+            return Ok(change.preview());
+        };
+        let message = match (attached_elsewhere.reached, forced) {
             _ if cancel => format!("Cancelled the migration of volume {volume}"),
             (true, true) => {
                 format!("Node {node} will take over volume {volume} if it opens it within 10 minutes")
@@ -163,13 +163,11 @@ impl Quota {
     async fn run(self, context: &Context) -> Result<Output> {
         let Quota { volume, snapshots, manual_only } = self;
         let limit = snapshots.map_or_else(|| "none".into(), |limit| quota_text(limit, manual_only));
-        let change = format!("the quota of volume {volume} to {limit}");
-        if let Some(output) = context.preview(&format!("set {change}")) {
-            return Ok(output);
-        }
+        let outcome = format!("the quota of volume {volume} to {limit}");
+        let change = context.change(&format!("set {outcome}"))?;
         let request = v1::SetQuotaRequest { name: volume, snapshots, manual_only, request_id: request_id() };
-        context.control()?.call(request, Rpc::set_quota).await?;
-        Ok(Output::message("volume.quota/1", format!("Set {change}")))
+        change.send(request, Rpc::set_quota).await?;
+        Ok(change.report(Output::message("volume.quota/1", format!("Set {outcome}"))))
     }
 }
 
@@ -193,12 +191,10 @@ impl AcceptLoss {
         let AcceptLoss { volume, reason } = self;
         let action =
             format!("give up the writes to volume {volume} that were not flushed before the power failure");
-        if let Some(output) = context.confirm(&action, &volume)? {
-            return Ok(output);
-        }
+        let change = context.destructive_change(&action, &volume)?;
         let request = v1::AcceptLossRequest { name: volume.clone(), reason, request_id: request_id() };
-        context.control()?.call(request, Rpc::accept_loss).await?;
+        change.send(request, Rpc::accept_loss).await?;
         let message = format!("Gave up the unflushed writes of volume {volume}; it can now be attached");
-        Ok(Output::message("volume.accept-loss/1", message))
+        Ok(change.report(Output::message("volume.accept-loss/1", message)))
     }
 }

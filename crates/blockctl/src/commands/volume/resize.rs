@@ -68,25 +68,26 @@ pub struct Resize {
 impl Resize {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let Resize { volume, size, reconnect, force, discard, job } = self;
-        let change = format!("volume {volume} to {}", format_size(size));
-        let preview = match discard {
-            true => context.confirm(&format!("resize {change} and destroy any data beyond that"), &volume)?,
-            false => context.preview(&format!("resize {change}")),
+        let outcome = format!("volume {volume} to {}", format_size(size));
+        let change = match discard {
+            true => context
+                .destructive_change(&format!("resize {outcome} and destroy any data beyond that"), &volume)?,
+            false => context.change(&format!("resize {outcome}"))?,
         };
-        if let Some(output) = preview {
-            return Ok(output);
-        }
-        let control = context.control()?;
+        let control = change.control();
         let name = volume.clone();
         let request =
             v1::ResizeVolumeRequest { name, size, shrink: force, discard, request_id: request_id() };
-        if let Some(shrink) = control.call(request, Rpc::resize_volume).await?.job {
-            return job.finish(&control, "volume.resize/1", &volume, &shrink).await;
+        let Some(resized) = change.send(request, Rpc::resize_volume).await? else {
+            return Ok(change.preview());
+        };
+        if let Some(shrink) = resized.job {
+            return job.finish(control, "volume.resize/1", &volume, &shrink).await;
         }
-        wait_until_ready(&control, &volume).await?;
-        let mut message = format!("Resized {change}");
+        wait_until_ready(control, &volume).await?;
+        let mut message = format!("Resized {outcome}");
         if reconnect {
-            reconnect_clients(&control, &volume).await?;
+            reconnect_clients(control, &volume).await?;
             message +=
                 " and requested that its clients reconnect (the node logs any that it cannot disconnect)";
         }
@@ -125,12 +126,12 @@ pub struct Flatten {
 
 impl Flatten {
     pub async fn run(self, context: &Context) -> Result<Output> {
-        if let Some(output) = context.preview(&format!("flatten volume {}", self.volume)) {
-            return Ok(output);
-        }
-        let control = context.control()?;
+        let change = context.change(&format!("flatten volume {}", self.volume))?;
+
         let request = v1::FlattenVolumeRequest { name: self.volume.clone(), request_id: request_id() };
-        let flatten = control.call(request, Rpc::flatten_volume).await?;
-        self.job.finish(&control, "volume.flatten/1", &self.volume, &flatten).await
+        let Some(flatten) = change.send(request, Rpc::flatten_volume).await? else {
+            return Ok(change.preview());
+        };
+        self.job.finish(change.control(), "volume.flatten/1", &self.volume, &flatten).await
     }
 }

@@ -3,7 +3,7 @@
 use crate::context::Context;
 use crate::dev::sibling_program;
 use crate::error::{CliError, Result, exit};
-use crate::output::{Output, table};
+use crate::output::{Format, Output, table};
 use proto::text::{format_size, parse_size};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -41,18 +41,16 @@ pub struct Salvage {
 
 impl Salvage {
     pub fn run(self, context: &Context) -> Result<Output> {
-        if let Some((volume, file)) = self.volume.as_ref().zip(self.file.as_ref())
-            && let Some(output) = context.preview(&format!("salvage volume {volume} to {}", file.display()))
-        {
-            return Ok(output);
-        }
         let mut command = Command::new(sibling_program("blockd-salvage")?);
         for drive in &self.drives {
             command.arg("--drives").arg(drive);
         }
         command.args(self.generation.map(|generation| format!("--generation={generation}")));
         command.args(self.size.map(|size| format!("--size={size}")));
-        command.arg("--").args(&self.volume).args(&self.file).stdin(Stdio::null()).stderr(Stdio::inherit());
+        command.args(context.dry_run.then_some("--dry-run"));
+        // Under another format, the program's messages become the cause of a structured error.
+        let stderr = if context.format == Format::Table { Stdio::inherit() } else { Stdio::piped() };
+        command.arg("--").args(&self.volume).args(&self.file).stdin(Stdio::null()).stderr(stderr);
         let fix = match self.file.as_ref().is_some_and(|file| file.exists()) {
             true => "choose an image file that does not exist yet",
             false => {
@@ -61,10 +59,19 @@ impl Salvage {
         };
         let result = command.output().map_err(|error| CliError::io("blockd-salvage", &error))?;
         let Ok(report @ Value::Object(_)) = serde_json::from_slice(&result.stdout) else {
-            return Err(CliError::new(1946, exit::FAILURE, "nothing was salvaged")
-                .cause("see the message from blockd-salvage above")
-                .fix(fix));
+            let messages = String::from_utf8_lossy(&result.stderr);
+            let cause = if messages.is_empty() {
+                "see the message from blockd-salvage above"
+            } else {
+                messages.trim()
+            };
+            return Err(CliError::new(1946, exit::FAILURE, "nothing was salvaged").cause(cause).fix(fix));
         };
+        if let Some((volume, file)) = self.volume.as_ref().zip(self.file.as_ref())
+            && let Some(output) = context.preview(&format!("salvage volume {volume} to {}", file.display()))
+        {
+            return Ok(output);
+        }
         let text = match report["volumes"].as_array() {
             Some(volumes) => format_listing(volumes),
             None => format_copy(&report, &self.file.unwrap_or_default()),

@@ -36,11 +36,8 @@ impl Delete {
         let Delete { volume, force, with_snapshots, now, to_trash } = self;
         let (permanently, snapshots) =
             (text_if(now, "permanently "), text_if(with_snapshots, " and its snapshots"));
-        if let Some(output) =
-            context.confirm(&format!("{permanently}delete volume {volume}{snapshots}"), &volume)?
-        {
-            return Ok(output);
-        }
+        let change = context
+            .destructive_change(&format!("{permanently}delete volume {volume}{snapshots}"), &volume)?;
         let request = v1::DeleteVolumeRequest {
             name: volume.clone(),
             force: force.unwrap_or_default(),
@@ -49,7 +46,10 @@ impl Delete {
             now,
             despite_clones: to_trash,
         };
-        let retained_until = context.control()?.call(request, Rpc::delete_volume).await?.retained_until_ms;
+        let Some(deleted) = change.send(request, Rpc::delete_volume).await? else {
+            return Ok(change.preview());
+        };
+        let retained_until = deleted.retained_until_ms;
         let message = match retained_until.map(format_date) {
             None => format!("Deleted volume {volume}"),
             Some(date) => format!(
@@ -77,13 +77,11 @@ impl Restore {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let renamed = self.new_name.as_ref().map(|name| format!(" as {name}")).unwrap_or_default();
         let object = format!("volume {}{renamed}", self.volume);
-        if let Some(output) = context.preview(&format!("restore {object}")) {
-            return Ok(output);
-        }
+        let change = context.change(&format!("restore {object}"))?;
         let to = self.new_name.unwrap_or_default();
         let request = v1::RestoreVolumeRequest { name: self.volume, to, request_id: request_id() };
-        context.control()?.call(request, Rpc::restore_volume).await?;
-        Ok(Output::message("volume.restore/1", format!("Restored {object}")))
+        change.send(request, Rpc::restore_volume).await?;
+        Ok(change.report(Output::message("volume.restore/1", format!("Restored {object}"))))
     }
 }
 
@@ -98,12 +96,10 @@ pub struct Purge {
 impl Purge {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let object = format!("volume {} from the trash", self.volume);
-        if let Some(output) = context.confirm(&format!("permanently erase {object}"), &self.volume)? {
-            return Ok(output);
-        }
+        let change = context.destructive_change(&format!("permanently erase {object}"), &self.volume)?;
         let request = v1::PurgeVolumeRequest { name: self.volume, request_id: request_id() };
-        context.control()?.call(request, Rpc::purge_volume).await?;
-        Ok(Output::message("volume.purge/1", format!("Erased {object}")))
+        change.send(request, Rpc::purge_volume).await?;
+        Ok(change.report(Output::message("volume.purge/1", format!("Erased {object}"))))
     }
 }
 

@@ -212,7 +212,7 @@ impl MetaState {
     }
 
     /// Marks the snapshots as sealed, and applies the retention rules of the policies that created them.
-    fn finish_seal(&mut self, at: u64, branches: &BTreeSet<BranchId>) {
+    pub(crate) fn finish_seal(&mut self, at: u64, branches: &BTreeSet<BranchId>) {
         let (mut names, mut origin) = (Vec::new(), Vec::new());
         for branch in branches {
             let row = self.branches.get_mut(branch).expect("the caller looked it up");

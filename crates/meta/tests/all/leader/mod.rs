@@ -3,6 +3,7 @@
 mod corruption;
 mod drain_and_balance;
 mod drive_usage;
+mod dry_run;
 mod flapping;
 mod ok_to_stop;
 mod service;

@@ -1,0 +1,91 @@
+//! Requests that change the cluster, and their dry runs.
+//!
+//! With `--dry-run`, a handler sends the same requests as without it. metad evaluates them without committing
+//! anything ([`api::dry_run`]), so a refusal is the same in both cases.
+
+use crate::error::{CliError, Result};
+use crate::output::{Output, list, text_if};
+use api::dry_run;
+use client::control::{Control, Rpc, RpcResult, call_once};
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+use tonic::Request;
+
+/// A change that the user has asked for and, if necessary, confirmed.
+pub struct Change {
+    control: Control,
+    /// Completes the sentence "Would ...".
+    action: String,
+    /// The random ID of the dry run, if this is one.
+    dry_run: Option<u128>,
+}
+
+impl Change {
+    pub fn new(control: Control, action: &str, is_dry_run: bool) -> Change {
+        let random =
+            || client::control::request_id().into_iter().fold(0, |id, byte| id << 8 | u128::from(byte));
+        Change { control, action: action.into(), dry_run: is_dry_run.then(random) }
+    }
+
+    /// Sets the timeout of each request.
+    pub fn with_timeout(self, timeout: Duration) -> Change {
+        Change { control: self.control.with_timeout(timeout), ..self }
+    }
+
+    /// Returns the client for requests that only read.
+    pub fn control(&self) -> &Control {
+        &self.control
+    }
+
+    /// Sends a request to the leader. Returns `None` if this is a dry run and the request would succeed.
+    pub async fn send<R: Clone, T>(
+        &self,
+        request: R,
+        method: impl AsyncFn(&mut Rpc, Request<R>) -> RpcResult<T>,
+    ) -> Result<Option<T>> {
+        let marked = async |rpc: &mut Rpc, request: R| {
+            dry_run::outcome(method(rpc, dry_run::request(request, self.dry_run)).await)
+        };
+        Ok(self.control.call(request, marked).await?)
+    }
+
+    /// Like [`Change::send`], but makes a single attempt at the metad at `address`.
+    pub async fn send_once<R, T>(
+        &self,
+        address: &str,
+        timeout: Duration,
+        request: R,
+        method: impl AsyncFnOnce(&mut Rpc, Request<R>) -> RpcResult<T>,
+    ) -> Result<Option<T>> {
+        let marked = async |rpc: &mut Rpc, request: R| {
+            dry_run::outcome(method(rpc, dry_run::request(request, self.dry_run)).await)
+        };
+        Ok(call_once(address, timeout, request, marked).await?)
+    }
+
+    /// Adds to `error` the items that a command with several items had completed before it failed.
+    pub fn failed_after(&self, items: &[impl ToString], error: CliError) -> CliError {
+        let completed = !items.is_empty() && self.dry_run.is_none();
+        error.cause(text_if(completed, format!("completed so far: {}", list(items))))
+    }
+
+    /// Returns the output of a dry run that has passed.
+    pub fn preview(&self) -> Output {
+        Output::dry_run(&self.action)
+    }
+
+    /// Returns `output`, or the preview in a dry run.
+    pub fn report(&self, output: Output) -> Output {
+        if self.dry_run.is_some() { self.preview() } else { output }
+    }
+}
+
+/// Checks, for a dry run, that a new file can be created at `path`.
+pub fn check_creatable(path: &Path) -> io::Result<()> {
+    if path.symlink_metadata().is_ok() {
+        return Err(rustix::io::Errno::EXIST.into());
+    }
+    let directory = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    Ok(rustix::fs::access(directory, rustix::fs::Access::WRITE_OK)?)
+}
