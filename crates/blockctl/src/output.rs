@@ -5,7 +5,7 @@
 
 use crate::error::exit;
 use comfy_table::{Table, presets};
-use proto::text::format_duration;
+use proto::text::{format_duration, format_size};
 use serde_json::{Map, Value, json};
 use std::time::{Duration, SystemTime};
 
@@ -112,6 +112,13 @@ pub fn list(items: &[impl ToString]) -> String {
 pub fn count(number: impl ToString, noun: &str) -> String {
     let number = number.to_string();
     format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
+}
+
+/// Formats the size of a volume without rounding: `528 KiB`, `1.5 GiB` or `1000000512 bytes`.
+pub fn exact_size(bytes: u64) -> String {
+    // `format_size` prints one decimal place, which is exact for half units.
+    let unit = 1_u64 << (bytes.max(1).ilog2() / 10 * 10);
+    if bytes.is_multiple_of(unit.div_ceil(2)) { format_size(bytes) } else { format!("{bytes} bytes") }
 }
 
 /// Returns `text` if `condition` holds, and an empty string otherwise.

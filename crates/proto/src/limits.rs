@@ -25,11 +25,11 @@ pub const CHUNK_SHIFT_MAX: u8 = 32;
 pub const CHUNK_BLOCKS_MAX: u32 = 1 << (CHUNK_SHIFT_MAX - 12);
 
 /// The smallest volume size in bytes.
-pub const VOLUME_SIZE_MIN: u64 = 1 << 20;
+pub const VOLUME_SIZE_MIN: u64 = BLOCK as u64;
 /// The largest volume size in bytes.
 pub const VOLUME_SIZE_MAX: u64 = 16 << 40;
 /// Volume sizes are multiples of this many bytes.
-pub const VOLUME_SIZE_STEP: u64 = BLOCK as u64;
+pub const VOLUME_SIZE_STEP: u64 = SECTOR as u64;
 /// The maximum length in bytes of a volume, node or zone name. Names use the characters of an RFC 1123 label,
 /// plus `_` and `.`.
 pub const NAME_MAX: usize = 63;

@@ -9,7 +9,7 @@ use crate::rng::Rng;
 use crate::workload::guest::RequestMix;
 use crate::workload::layout::{CHUNK_BLOCKS, Layout};
 use proto::Span;
-use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, VOLUME_SIZE_MIN};
+use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 
 /// The minimum number of guest requests in a run.
 pub const OPERATIONS_MIN: u64 = 2_000;
@@ -269,7 +269,7 @@ impl Scenario {
         } else {
             self.sizing.chunks * CHUNK_BLOCKS
         };
-        (blocks * BLOCK as u64).max(VOLUME_SIZE_MIN)
+        (blocks * BLOCK as u64).max(1 << 20)
     }
 }
 

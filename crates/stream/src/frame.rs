@@ -10,7 +10,7 @@ pub const MAGIC: [u8; 8] = *b"BLKDSTRM";
 /// The version of the format.
 pub const FORMAT: u32 = 1;
 /// The alignment in bytes of all offsets and lengths in the volume.
-pub const BLOCK: u64 = 4096;
+pub const SECTOR: u64 = 512;
 /// The maximum number of volume bytes in one data frame.
 pub const PAYLOAD_MAX: u32 = 1 << 20;
 /// The maximum number of volume bytes that one zero frame covers.

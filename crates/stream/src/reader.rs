@@ -2,7 +2,7 @@
 //! most one frame.
 
 use crate::frame::{
-    BLOCK, Begin, Codec, End, FORMAT, HEADER, Kind, MAGIC, PAYLOAD_MAX, RawHeader, TEXT_MAX, ZERO_MAX,
+    Begin, Codec, End, FORMAT, HEADER, Kind, MAGIC, PAYLOAD_MAX, RawHeader, SECTOR, TEXT_MAX, ZERO_MAX,
 };
 use serde::de::DeserializeOwned;
 use zerocopy::FromBytes;
@@ -212,7 +212,7 @@ impl Reader {
         }
         if matches!(kind, Kind::Data | Kind::Zero) {
             let (offset, size) = (raw.offset.get(), self.volume_size.unwrap_or(0));
-            let aligned = length > 0 && offset.is_multiple_of(BLOCK) && length.is_multiple_of(BLOCK);
+            let aligned = length > 0 && offset.is_multiple_of(SECTOR) && length.is_multiple_of(SECTOR);
             let within = offset.checked_add(length).is_some_and(|end| end <= size);
             if !aligned || !within || offset < self.verified.position {
                 return malformed("range is unaligned, outside the volume, or out of order");
@@ -289,8 +289,8 @@ fn parse_begin(index: u64, stored: &[u8]) -> Result<Begin, StreamError> {
     if let Some(word) = begin.requires.first() {
         return Err(StreamError::Requires(word.clone()));
     }
-    if begin.size == 0 || !begin.size.is_multiple_of(BLOCK) {
-        return Err(StreamError::Malformed(index, "volume size is not a positive multiple of 4 KiB"));
+    if begin.size == 0 || !begin.size.is_multiple_of(SECTOR) {
+        return Err(StreamError::Malformed(index, "volume size is not a positive multiple of 512"));
     }
     Ok(begin)
 }

@@ -1,6 +1,6 @@
 //! The encoder. Its output depends only on its input, which allows an interrupted export to resume.
 
-use crate::frame::{BLOCK, Begin, Codec, End, Kind, MAGIC, PAYLOAD_MAX, RawHeader, TEXT_MAX, ZERO_MAX};
+use crate::frame::{Begin, Codec, End, Kind, MAGIC, PAYLOAD_MAX, RawHeader, SECTOR, TEXT_MAX, ZERO_MAX};
 use crate::reader::ResumePoint;
 use serde::Serialize;
 use zerocopy::IntoBytes;
@@ -51,7 +51,7 @@ impl Writer {
     ///
     /// # Panics
     ///
-    /// Panics if the range is empty, exceeds [`PAYLOAD_MAX`], is not aligned to 4 KiB, extends beyond the
+    /// Panics if the range is empty, exceeds [`PAYLOAD_MAX`], is not aligned to 512 bytes, extends beyond the
     /// volume, or starts before [`Writer::position`].
     pub fn data(&mut self, out: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
         assert!(bytes.len() <= PAYLOAD_MAX as usize, "a frame holds at most 1 MiB");
@@ -66,7 +66,7 @@ impl Writer {
     ///
     /// # Panics
     ///
-    /// Panics if the range is empty, is not aligned to 4 KiB, extends beyond the volume, or starts before
+    /// Panics if the range is empty, is not aligned to 512 bytes, extends beyond the volume, or starts before
     /// [`Writer::position`].
     pub fn zero(&mut self, out: &mut Vec<u8>, mut offset: u64, mut length: u64) {
         self.advance(offset, length);
@@ -84,7 +84,7 @@ impl Writer {
     }
 
     fn advance(&mut self, offset: u64, length: u64) {
-        let aligned = length > 0 && offset.is_multiple_of(BLOCK) && length.is_multiple_of(BLOCK);
+        let aligned = length > 0 && offset.is_multiple_of(SECTOR) && length.is_multiple_of(SECTOR);
         assert!(
             aligned && offset >= self.position && offset + length <= self.size,
             "ranges must be aligned, within the volume, and in increasing order"

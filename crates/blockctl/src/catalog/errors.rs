@@ -93,7 +93,7 @@ pub const ERRORS: &[Entry] = entries! {
     /// other drives. To use it again, reformat it with `blockctl drive add PATH --force=REASON`.
     E1110 "Drive was removed from the cluster"
 
-    /// A volume's size must be a multiple of 4 KiB between 1 MiB and 16 TiB. The error message gives
+    /// A volume's size must be a multiple of 512 bytes between 4 KiB and 16 TiB. The error message gives
     /// the nearest valid size.
     E1201 "Invalid volume size"
 

@@ -83,13 +83,7 @@ pub fn export(
 
 fn stream_header(cluster: &Cluster, snapshot: &v1::Snapshot, base: Option<&v1::Snapshot>) -> Result<Begin> {
     let name = SnapshotName::of(snapshot);
-    if !snapshot.size.is_multiple_of(BLOCK as u64) {
-        let message =
-            format!("cannot export {name}: its size of {} bytes is not a multiple of 4 KiB", snapshot.size);
-        return Err(
-            CliError::new(1942, exit::STATE, message).fix("resize the volume, and take a new snapshot")
-        );
-    }
+
     let point = |snapshot: &v1::Snapshot| SnapshotRef {
         name: SnapshotName::of(snapshot).snapshot,
         id: hex::encode(&snapshot.id),

@@ -12,7 +12,7 @@ use crate::change::Change;
 use crate::commands::volume::wait_for;
 use crate::context::Context;
 use crate::error::{CliError, INTERRUPTED, Result, exit};
-use crate::output::{Output, count, text_if};
+use crate::output::{Output, count, exact_size, text_if};
 use crate::progress::Progress;
 use crate::values::SnapshotName;
 use api::v1;
@@ -193,11 +193,8 @@ impl Import<'_> {
         };
         let quota = volume.snapshot_quota.filter(|_| !volume.quota_manual_only);
         if volume.size != *size {
-            let cause = format!(
-                "its size is {}, but the stream's is {}",
-                format_size(volume.size),
-                format_size(*size)
-            );
+            let cause =
+                format!("its size is {}, but the stream's is {}", exact_size(volume.size), exact_size(*size));
             Err(self.mismatch(cause).fix(format!("blockctl volume resize {name} --size {size}")))
         } else if snapshots.iter().any(|snapshot| SnapshotName::of(snapshot).snapshot == to.name) {
             let cause = format!("it already has a different snapshot named {}", to.name);

@@ -96,6 +96,8 @@ pub enum AdminRequest {
         /// Allows a smaller size. Shrinking runs as a job.
         shrink: Option<ShrinkOptions>,
     },
+    /// Adds `by` to the size of a volume.
+    VolumeGrow { name: String, by: u64 },
     /// Makes the volume's NBD clients reconnect so that they see a new size. Responds with `ConditionMet(false)`
     /// while the session does not know that size yet.
     VolumeReconnect { name: String },

@@ -248,7 +248,7 @@ impl AdminRefusal {
                 "blockd and metad must use the same protocol version".into()
             }
             AdminRefusal::BadSize { .. } => {
-                "the size must be a multiple of 4 KiB between 1 MiB and 16 TiB".into()
+                "the size must be a multiple of 512 bytes between 4 KiB and 16 TiB".into()
             }
             AdminRefusal::BadChunkSize { low, high } => format!(
                 "the chunk size must be a power of two between {} and {}",

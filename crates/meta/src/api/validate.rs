@@ -56,7 +56,7 @@ pub fn nearest_size(size: u64) -> u64 {
     near.clamp(VOLUME_SIZE_MIN, VOLUME_SIZE_MAX)
 }
 
-/// Checks that a volume size is a multiple of 4 KiB between 1 MiB and 16 TiB.
+/// Checks that a volume size is a multiple of 512 bytes between 4 KiB and 16 TiB.
 ///
 /// # Errors
 ///
@@ -122,14 +122,14 @@ mod tests {
 
     #[test]
     fn an_invalid_size_is_refused_with_the_nearest_valid_one() {
-        for size in [1 << 20, (1 << 20) + 4096, 16 << 40] {
+        for size in [4096, 4608, 528 << 10, 16 << 40] {
             assert_eq!(check_size(size), Ok(()));
         }
         for (size, nearest) in [
-            (0, 1 << 20),
-            (4096, 1 << 20),
+            (0, 4096),
+            (3584, 4096),
             ((1 << 20) + 1, 1 << 20),
-            ((1 << 20) + 2048, (1 << 20) + 4096),
+            ((1 << 20) + 256, (1 << 20) + 512),
             ((16 << 40) + 4096, 16 << 40),
             (u64::MAX, 16 << 40),
         ] {

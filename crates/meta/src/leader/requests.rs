@@ -263,6 +263,7 @@ impl Service {
             AdminRequest::VolumeResize { name, size, shrink } => {
                 command(self.resize(state, &name, size, shrink)?)
             }
+            AdminRequest::VolumeGrow { name, by } => command(self.grow(state, &name, by)?),
             AdminRequest::VolumeRename { name, to } => {
                 check_name(&to)?;
                 command(Op::VolumeRename { volume: find_volume(state, &name)?, from: name, to })
@@ -328,6 +329,11 @@ impl Service {
             self.plan(state, class.copies, geometry.chunks(), geometry.chunk_shift, prefer)?
         };
         Ok(Op::VolumeCreate { name, geometry, class, plan })
+    }
+
+    fn grow(&self, state: &MetaState, name: &str, by: u64) -> Result<Op, AdminRefusal> {
+        let branch = state.volumes()[&find_volume(state, name)?].branch;
+        self.resize(state, name, state.branches()[&branch].geometry.size.saturating_add(by), None)
     }
 
     fn resize(

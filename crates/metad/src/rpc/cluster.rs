@@ -472,7 +472,10 @@ impl ClusterService for ClusterRpc {
     async fn resize_volume(&self, request: Request<v1::ResizeVolumeRequest>) -> RpcResult<v1::VolumeResized> {
         let args = request.into_inner();
         let shrink = args.shrink.then_some(ShrinkOptions { discard: args.discard });
-        let op = AdminRequest::VolumeResize { name: args.name, size: args.size, shrink };
+        let op = match args.relative {
+            true => AdminRequest::VolumeGrow { name: args.name, by: args.size },
+            false => AdminRequest::VolumeResize { name: args.name, size: args.size, shrink },
+        };
         let job = self.start_optional_job(&args.request_id, op).await?;
         Ok(Response::new(v1::VolumeResized { job }))
     }

@@ -215,7 +215,7 @@ pub struct JobStatus {
 pub enum JobBlocker {
     /// A drive has no free space.
     NoSpace,
-    /// No replica of a parent has an intact copy of a block.
+    /// No replica has an intact copy of a block that the job must read.
     BadBlock {
         /// The block's offset in the volume, in bytes.
         offset: u64,

@@ -14,7 +14,7 @@ use crate::world::{Phase, Scheduled, World};
 use meta::AdminRequest;
 use meta::admin::{ShrinkOptions, SnapshotName, SnapshotSpec};
 use oracle::{Entry, SnapshotNumber};
-use proto::limits::{BLOCK, FULL_PERCENT_DEFAULT, VOLUME_SIZE_MIN};
+use proto::limits::{BLOCK, FULL_PERCENT_DEFAULT};
 use proto::{BranchId, Generation, Span};
 use std::collections::BTreeMap;
 
@@ -204,7 +204,7 @@ impl World {
         let Some(from) = row.map(|b| b.geometry.size) else { return };
         let Layout { first, blocks, .. } = self.volumes[v].layout;
         let blocks = first + blocks + self.rng.below(3 * CHUNK_BLOCKS);
-        let size = (blocks * BLOCK as u64).max(VOLUME_SIZE_MIN);
+        let size = (blocks * BLOCK as u64).max(1 << 20);
         let shrink = (size < from).then_some(ShrinkOptions { discard: false });
         let request = AdminRequest::VolumeResize { name: self.volumes[v].name.clone(), size, shrink };
         if shrink.is_some() { self.begin_offline_op(v, request) } else { self.submit_admin(request) }

@@ -6,13 +6,16 @@
 //! nothing changed. With `discard`, the data is zeroed and the section is scanned again. The zeroes are
 //! ordinary writes to the head, so snapshots keep their data and a stale replica gets them by resync.
 //!
+//! If the new end lies within a block, that block comes last. Block status cannot tell which part of it holds
+//! data, so the job starts a read-modify-write of the tail, and looks at the old contents before it writes.
+//!
 //! No progress needs to be stored. A later session scans again and zeroes whatever is left.
 
 use super::{JobInputs, REQUEST_RETRY, WRITE_RETRY};
 use crate::context::Context;
-use crate::io::reads::{covers, ranges_in};
+use crate::io::reads::{Part, covers, ranges_in};
 use crate::io::requests::JobOpEnded;
-use crate::io::split::{ChunkRange, Piece, PieceKind, Splitter, blocks_of};
+use crate::io::split::{ChunkRange, Piece, PieceKind, Splitter, blocks_of, to_usize};
 use crate::request::GuestError;
 use crate::rpc::{MetaPurpose, Purpose};
 use proto::control::{JobBlocker, JobStatus, MetaRequest};
@@ -71,9 +74,17 @@ impl Shrink {
         JobStatus { job, done, total, blocker: self.trouble }
     }
 
+    /// Whether only the tail of a partial last block remains.
+    fn is_at_tail(&self) -> bool {
+        self.zero_from <= self.new_size.next_multiple_of(BLOCK as u64)
+    }
+
     /// The start of the section that ends at `zero_from`.
     fn section_start(&self) -> u64 {
-        ((self.zero_from - 1) / SECTION * SECTION).max(self.new_size)
+        if self.is_at_tail() {
+            return self.new_size;
+        }
+        ((self.zero_from - 1) / SECTION * SECTION).max(self.new_size.next_multiple_of(BLOCK as u64))
     }
 
     pub(super) fn advance(&mut self, cx: &mut Context, job: JobId, inputs: &JobInputs) {
@@ -121,8 +132,13 @@ impl Shrink {
         let mut pieces = vec![];
         match written.last() {
             None => (self.zero_from, self.trouble) = (self.section_start(), None),
+            Some(_) if self.is_at_tail() => {
+                let len = self.new_size.next_multiple_of(BLOCK as u64) - self.new_size;
+                pieces.push(Piece { kind: PieceKind::ZeroEdge, chunk, range, start: self.new_size, len });
+            }
             Some(last) if !self.discard => {
-                self.step = Step::Reporting(Some(cx.geometry.offset(chunk, last.end()) - 1))
+                self.step =
+                    Step::Reporting(Some(cx.geometry.offset(chunk, last.end()).min(self.old_size) - 1))
             }
             Some(_) => {
                 for extents in widen_to_extents(&written, range) {
@@ -135,6 +151,26 @@ impl Shrink {
         }
         self.writes = pieces.len();
         pieces
+    }
+
+    /// Handles the old contents of the partial last block. Returns whether its tail must be zeroed.
+    pub fn tail_read(&mut self, block: &Part) -> bool {
+        let kept = to_usize(self.new_size % BLOCK as u64);
+        let tail = block.payload.as_ref().map_or(&[][..], |payload| &payload.bytes()[kept..]);
+        let last_written = match tail.iter().rposition(|byte| *byte != 0) {
+            _ if block.is_bad() => self.zero_from - 1,
+            Some(index) => self.new_size + index as u64,
+            None => {
+                (self.zero_from, self.trouble) = (self.new_size, None);
+                return false;
+            }
+        };
+        if !self.discard {
+            self.step = Step::Reporting(Some(last_written));
+        } else if block.is_bad() {
+            self.trouble = Some(JobBlocker::BadBlock { offset: self.new_size - kept as u64 });
+        }
+        self.discard
     }
 
     pub(super) fn zero_write_ended(&mut self, JobOpEnded { error, .. }: JobOpEnded) {

@@ -213,6 +213,10 @@ impl Provisioner {
         }
         if geometry.size < cx.geometry.size {
             cx.geometry = geometry;
+            // One attempt is enough. A drive that misses it errs on the large side until the next fence.
+            for drive in cx.peers.drives() {
+                self.ensure_size_recorded(cx, drive);
+            }
             cx.emit(Effect::Resized { geometry });
         }
     }

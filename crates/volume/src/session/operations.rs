@@ -26,7 +26,7 @@ use crate::request::GuestError;
 use crate::rpc::Purpose;
 use proto::control::JobAssignment;
 use proto::message::{BlockState, Request, Run, View};
-use proto::{BlockRange, ChunkIndex, CommitIndex};
+use proto::{BlockRange, ChunkIndex, CommitIndex, PageBuf};
 
 impl Session {
     fn submit(&mut self, id: OpId) {
@@ -126,6 +126,12 @@ impl Session {
         let Some(Fetch { op: id, kind, mut parts, .. }) = fetch else { return };
         match kind {
             FetchKind::Guest => self.requests.read_arrived(&self.cx, id, OpKind::Read(parts)),
+            FetchKind::Edge(_)
+                if self.requests[id].owner == Owner::Shrink
+                    && !self.jobs.shrink().is_some_and(|shrink| shrink.tail_read(&parts[0])) =>
+            {
+                self.end_op(id, Ok(Output::Written(0)));
+            }
             FetchKind::Edge(edge) => match self.requests[id].merge_edge(edge, parts.pop()) {
                 Some(Ok(())) => self.send_op(id),
                 Some(Err(error)) => self.end_op(id, Err(error)),
@@ -281,7 +287,11 @@ impl Session {
     pub(super) fn shrink_scanned(&mut self, chunk: ChunkIndex, range: BlockRange, runs: Option<&[Run]>) {
         let Some(shrink) = self.jobs.shrink() else { return };
         for piece in shrink.scanned(&self.cx, (chunk, range), runs) {
-            let id = self.requests.add(Owner::Shrink, piece, OpKind::Zero);
+            let kind = match piece.kind {
+                PieceKind::ZeroEdge => OpKind::Write(PageBuf::zeroed(1).freeze()),
+                _ => OpKind::Zero,
+            };
+            let id = self.requests.add(Owner::Shrink, piece, kind);
             self.submit(id);
         }
     }

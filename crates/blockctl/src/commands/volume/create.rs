@@ -4,11 +4,11 @@ use super::wait::wait_until_ready;
 use crate::commands::snapshot::SEAL_TIMEOUT;
 use crate::context::Context;
 use crate::error::Result;
-use crate::output::{Output, count};
+use crate::output::{Output, count, exact_size};
 use crate::values::SnapshotName;
 use api::v1;
 use client::control::{Control, Rpc, request_id};
-use proto::text::{format_size, parse_size};
+use proto::text::parse_size;
 use serde_json::json;
 
 /// The options that `create` and `clone` share.
@@ -51,7 +51,7 @@ impl ReplicaOptions {
 pub struct Create {
     /// Name of the new volume.
     name: String,
-    /// Size of the volume: a multiple of 4 KiB from 1 MiB to 16 TiB.
+    /// Size of the volume: a multiple of 512 bytes from 4 KiB to 16 TiB.
     #[arg(long, value_parser = parse_size)]
     size: u64,
     /// Number of replicas, from 1 to 5. Each is stored on a different node.
@@ -68,7 +68,7 @@ pub struct Create {
 impl Create {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let Create { name, size, copies, chunk_size, options } = self;
-        let volume = format!("volume {name} ({}, {})", format_size(size), count(copies, "replica"));
+        let volume = format!("volume {name} ({}, {})", exact_size(size), count(copies, "replica"));
         let change = context.change(&format!("create {volume}"))?;
         // In this request and in the one for a clone, 0 selects metad's default.
         let request = v1::CreateVolumeRequest {

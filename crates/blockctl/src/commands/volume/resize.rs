@@ -4,11 +4,11 @@ use super::wait::{READY_TIMEOUT, wait_until_ready};
 use crate::commands::job;
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
-use crate::output::Output;
+use crate::output::{Output, exact_size};
 use crate::values;
 use api::v1;
 use client::control::{Control, Rpc, request_id};
-use proto::text::{format_size, parse_size};
+use proto::text::{ParseError, parse_size};
 use serde_json::json;
 use std::time::{Duration, Instant};
 
@@ -41,14 +41,15 @@ impl JobWait {
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "volume resize web --size 40GiB",
+    "volume resize web --size +1G",
     "volume resize web --size 10GiB --force --wait",
 ))]
 pub struct Resize {
     /// Name of the volume.
     volume: String,
-    /// New size of the volume: a multiple of 4 KiB from 1 MiB to 16 TiB.
-    #[arg(long, value_parser = parse_size)]
-    size: u64,
+    /// New size of the volume: a multiple of 512 bytes from 4 KiB to 16 TiB. With a leading `+`, the amount to add.
+    #[arg(long, value_parser = parse_new_size)]
+    size: NewSize,
     /// After growing, close the volume's NBD connections so that clients reconnect and see the new size.
     ///
     /// Use this only with clients that reconnect automatically, such as QEMU with `reconnect-delay`. Any
@@ -65,10 +66,22 @@ pub struct Resize {
     job: JobWait,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct NewSize {
+    bytes: u64,
+    /// `bytes` is added to the current size.
+    relative: bool,
+}
+
+fn parse_new_size(text: &str) -> std::result::Result<NewSize, ParseError> {
+    let increment = text.strip_prefix('+');
+    Ok(NewSize { bytes: parse_size(increment.unwrap_or(text))?, relative: increment.is_some() })
+}
+
 impl Resize {
     pub async fn run(self, context: &Context) -> Result<Output> {
-        let Resize { volume, size, reconnect, force, discard, job } = self;
-        let outcome = format!("volume {volume} to {}", format_size(size));
+        let Resize { volume, size: NewSize { bytes: size, relative }, reconnect, force, discard, job } = self;
+        let outcome = format!("volume {volume} {} {}", if relative { "by" } else { "to" }, exact_size(size));
         let change = match discard {
             true => context
                 .destructive_change(&format!("resize {outcome} and destroy any data beyond that"), &volume)?,
@@ -76,8 +89,14 @@ impl Resize {
         };
         let control = change.control();
         let name = volume.clone();
-        let request =
-            v1::ResizeVolumeRequest { name, size, shrink: force, discard, request_id: request_id() };
+        let request = v1::ResizeVolumeRequest {
+            name,
+            size,
+            relative,
+            shrink: force,
+            discard,
+            request_id: request_id(),
+        };
         let Some(resized) = change.send(request, Rpc::resize_volume).await? else {
             return Ok(change.preview());
         };
@@ -85,13 +104,18 @@ impl Resize {
             return job.finish(control, "volume.resize/1", &volume, &shrink).await;
         }
         wait_until_ready(control, &volume).await?;
-        let mut message = format!("Resized {outcome}");
+        let size = super::fetch(control, &volume).await?.size;
+        let mut message = format!("Resized volume {volume} to {}", exact_size(size));
         if reconnect {
             reconnect_clients(control, &volume).await?;
             message +=
                 " and requested that its clients reconnect (the node logs any that it cannot disconnect)";
         }
-        Ok(Output::message("volume.resize/1", message))
+        Ok(Output::new(
+            "volume.resize/1",
+            json!({"name": volume, "size_bytes": size, "message": message}),
+            message,
+        ))
     }
 }
 

@@ -3,7 +3,9 @@
 use super::{quota_text, trash};
 use crate::context::Context;
 use crate::error::Result;
-use crate::output::{Output, approximate_duration, count, details, drive_id, lasting, list, table, text_if};
+use crate::output::{
+    Output, approximate_duration, count, details, drive_id, exact_size, lasting, list, table, text_if,
+};
 use api::v1;
 use client::control::{Control, Rpc};
 use proto::text::{format_date, format_size};
@@ -174,7 +176,7 @@ fn to_text(volume: &v1::Volume, names: &NodeNames) -> String {
             "Size",
             format!(
                 "{} ({} of {})",
-                format_size(volume.size),
+                exact_size(volume.size),
                 count(chunks, "chunk"),
                 format_size(volume.chunk_bytes)
             ),
