@@ -254,7 +254,7 @@ mod tests {
             ),
             ("metad = ['a:1']\nnode_id = 0", "node_id: must be at least 1"),
             ("metad = ['a:1']\nnbd_clients = 0", "nbd_clients: must be at least 1"),
-            ("metad = ['a:1']\nname = 'a b'", "name: must be 1 to 63 ASCII"),
+            ("metad = ['a:1']\nname = 'a b'", "name: must be 1 to 128 ASCII"),
             ("metad = ['a:1']\ncluster = 'xyz'", "cluster: a cluster id must be"),
             ("metad = ['a:1']\ndrives = ['/x', '/x']", "drives: \"/x\" is listed twice"),
             ("metad = ['a:1']\nlog = 'a=b=c'", "log: invalid log filter"),

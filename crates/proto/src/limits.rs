@@ -30,9 +30,8 @@ pub const VOLUME_SIZE_MIN: u64 = BLOCK as u64;
 pub const VOLUME_SIZE_MAX: u64 = 16 << 40;
 /// Volume sizes are multiples of this many bytes.
 pub const VOLUME_SIZE_STEP: u64 = SECTOR as u64;
-/// The maximum length in bytes of a volume, node or zone name. Names use the characters of an RFC 1123 label,
-/// plus `_` and `.`.
-pub const NAME_MAX: usize = 63;
+/// The maximum length of a name in bytes. CSI allows volume and snapshot names of this length.
+pub const NAME_MAX: usize = 128;
 
 /// The default number of replicas per chunk.
 pub const COPIES_DEFAULT: u8 = 3;

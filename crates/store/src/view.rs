@@ -329,7 +329,7 @@ impl Store {
             let (written, served) = newest.copied().unwrap_or_default();
             BranchInventory {
                 branch: record.branch,
-                name: record.name.clone(),
+                label: record.label.clone(),
                 geometry: record.geometry,
                 parent: record.parent,
                 epoch: record.epoch,

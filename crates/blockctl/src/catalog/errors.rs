@@ -27,8 +27,7 @@ pub const ERRORS: &[Entry] = entries! {
     /// `1d`.
     E1005 "Invalid value for a setting"
 
-    /// A name consists of 1 to 63 letters, digits, `-`, `_` and `.`. It must start and end with a
-    /// letter or digit.
+    /// A name consists of 1 to 128 letters, digits, `-`, `_` and `.`. It must not start with `-` or `.`.
     E1006 "Invalid name"
 
     /// No object has this name or ID. Use the matching `list` command, such as `blockctl volume list`,
@@ -272,7 +271,7 @@ pub const ERRORS: &[Entry] = entries! {
     E1604 "Policy is not attached to the volume"
 
     /// A policy needs a valid schedule that is due at some time, a retention rule that keeps between 1
-    /// and 1,000 snapshots per volume, and a name of at most 47 bytes.
+    /// and 1,000 snapshots per volume, and a name of at most 112 bytes.
     E1605 "Invalid policy"
 
     /// The metadata was restored from a backup or rebuilt from the drives, and some drives that may

@@ -47,8 +47,8 @@ struct Arguments {
     /// state]
     #[arg(long, value_name = "N", requires = "volume")]
     generation: Option<u32>,
-    /// Size of the image. Give it if the volume was resized, because drives learn the size only when chunks
-    /// are added [default: the size known to the drives]
+    /// Size of the image. Drives do not record the size of a snapshot, so give it if the volume was resized
+    /// since [default: the size known to the drives]
     #[arg(long, value_parser = parse_size, requires = "volume")]
     size: Option<u64>,
     /// Check the drives, the volume and the image file, but recover nothing.
@@ -82,8 +82,11 @@ fn run() -> anyhow::Result<ExitCode> {
             let file = file.with_context(|| {
                 format!("cannot create {} (remove it if an interrupted run left it behind)", part.display())
             })?;
-            let size =
-                if arguments.dry_run { 0 } else { arguments.size.unwrap_or_else(|| salvage.size(branch)) };
+            let size = if arguments.dry_run {
+                0
+            } else {
+                arguments.size.unwrap_or_else(|| salvage.size(branch, generation))
+            };
             let mut last_report = Instant::now();
             let progress = |done: u64| {
                 if last_report.elapsed() >= PROGRESS_INTERVAL {
@@ -126,7 +129,7 @@ fn describe_image(branch: &Branch, size: u64, report: &Report) -> Value {
         all.iter().map(|(offset, length)| json!({ "offset": offset, "length": length })).collect()
     };
     json!({
-        "volume": branch.name,
+        "volume": branch.label.name,
         "branch": branch.id.to_string(),
         "size": size,
         "data_bytes": report.data,
@@ -141,7 +144,8 @@ fn describe_image(branch: &Branch, size: u64, report: &Report) -> Value {
 fn describe_branch(branch: &Branch) -> Value {
     json!({
         "branch": branch.id.to_string(),
-        "name": branch.name,
+        "name": branch.label.name,
+        "in_trash": branch.label.in_trash,
         "size": branch.geometry.size,
         "is_volume": branch.is_volume,
         "parent": branch.parent.map(|(p, _)| p.to_string()),

@@ -145,7 +145,8 @@ fn branch(record: &BranchRecord) -> Value {
     json!({
         "kind": "branch",
         "branch": record.branch.0,
-        "name": record.name,
+        "name": record.label.name,
+        "in_trash": record.label.in_trash,
         "epoch": record.epoch.0,
         "holder": record.holder.0,
         "generation": record.generation.0,

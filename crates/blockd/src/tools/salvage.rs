@@ -17,7 +17,7 @@ use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, EXTENT, LINEAGE_BITS};
 use proto::message::View;
 use proto::record::Checksum;
 use proto::{BranchId, ChunkIndex, ClusterId, DriveId, Epoch, Generation, Generations, Geometry};
-use proto::{CommitIndex, Member, MountId, NodeId, PageBuf, Time, Version};
+use proto::{CommitIndex, Member, MountId, NodeId, PageBuf, Time, Version, VolumeLabel};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
@@ -107,9 +107,9 @@ struct ChunkReplicas {
 pub struct Branch {
     /// Branch id.
     pub id: BranchId,
-    /// Name of the volume, as stored on the drives.
-    pub name: String,
-    /// Chunk size, and the largest volume size that any drive has recorded.
+    /// The volume's newest label on any drive.
+    pub label: VolumeLabel,
+    /// The chunk size, and the volume size that the newest session recorded.
     pub geometry: Geometry,
     /// For a clone, the branch and generation from which it inherits unwritten blocks.
     pub parent: Option<(BranchId, Generation)>,
@@ -119,6 +119,8 @@ pub struct Branch {
     pub retained: Generations,
     /// Drives that hold in-sync replicas but were not read.
     pub missing: BTreeSet<(NodeId, DriveId)>,
+    /// The epoch under which `geometry` was recorded.
+    epoch: Epoch,
     /// Index of the newest retention list on any drive.
     list: CommitIndex,
     chunks: BTreeMap<ChunkIndex, ChunkReplicas>,
@@ -269,12 +271,16 @@ impl Salvage {
         self.branches.values()
     }
 
-    /// Finds a volume by its name, or any branch by its id, such as `b12`.
+    /// Finds a volume by its name, preferably outside the trash, or any branch by its id, such as `b12`.
     ///
     /// # Errors
     /// Fails if nothing matches or if the name is ambiguous.
     pub fn find(&self, name: &str) -> Result<&Branch, SalvageError> {
-        let named: Vec<&Branch> = self.branches().filter(|b| b.is_volume && b.name == name).collect();
+        let mut named: Vec<&Branch> =
+            self.branches().filter(|b| b.is_volume && b.label.name == name).collect();
+        if named.iter().any(|b| !b.label.in_trash) {
+            named.retain(|b| !b.label.in_trash);
+        }
         match named[..] {
             [one] => Ok(one),
             [] => {
@@ -288,11 +294,11 @@ impl Salvage {
         }
     }
 
-    /// Returns the size of a branch in bytes, as far as the drives know it. Drives record the size only when
-    /// chunks are added, so it is extended to cover any extents that lie beyond it.
+    /// Returns the size in bytes of a branch, or of its generation `at`. Drives do not record the size of a
+    /// generation, and the volume may have shrunk since, so that size covers any extents beyond the current end.
     #[must_use]
-    pub fn size(&self, branch: &Branch) -> u64 {
-        let last = branch.chunks.last_key_value();
+    pub fn size(&self, branch: &Branch, at: Option<Generation>) -> u64 {
+        let last = at.and(branch.chunks.last_key_value());
         let ends = last.into_iter().flat_map(|(chunk, copies)| {
             let start = u64::from(chunk.0) * branch.geometry.chunk_bytes();
             let extents =
@@ -300,7 +306,7 @@ impl Salvage {
             copies.replicas.iter().flat_map(extents).map(move |(e, _)| start + u64::from(e) * EXTENT as u64)
         });
         // The last extent may straddle the recorded end. Only an extent that starts beyond the end proves
-        // growth.
+        // an earlier, larger size.
         let beyond = ends.max().filter(|begin| *begin >= branch.geometry.size);
         beyond.map_or(branch.geometry.size, |begin| begin + EXTENT as u64)
     }
@@ -321,7 +327,7 @@ impl Salvage {
     ) -> Result<Report, SalvageError> {
         if let Some(g) = at.filter(|g| !branch.retained.contains(*g)) {
             let kept = format_generations(&branch.retained);
-            return Err(SalvageError::Generation { name: branch.name.clone(), generation: g.0, kept });
+            return Err(SalvageError::Generation { name: branch.label.name.clone(), generation: g.0, kept });
         }
         if at.is_none() && !branch.is_volume {
             let kept = format_generations(&branch.retained);
@@ -571,7 +577,7 @@ pub fn format_generations(kept: &Generations) -> String {
     }
 }
 
-/// Merges the inventories of all drives. Each branch gets the newest retention list and the largest size.
+/// Merges the inventories of all drives. Each branch gets the newest retention list, label and size.
 fn branches(sources: &[Source]) -> BTreeMap<BranchId, Branch> {
     let mut branches: BTreeMap<BranchId, Branch> = BTreeMap::new();
     let mut found: BTreeMap<(BranchId, ChunkIndex), Vec<DriveReplica<'_>>> = BTreeMap::new();
@@ -581,7 +587,8 @@ fn branches(sources: &[Source]) -> BTreeMap<BranchId, Branch> {
         let named = inventory.retention.index == CommitIndex(0) || inventory.retention.has_volume;
         let merged = branches.entry(inventory.branch).or_insert_with(|| Branch {
             id: inventory.branch,
-            name: inventory.name.clone(),
+            label: inventory.label.clone(),
+            epoch: inventory.epoch,
             geometry: inventory.geometry,
             parent: inventory.parent,
             is_volume: named,
@@ -590,7 +597,9 @@ fn branches(sources: &[Source]) -> BTreeMap<BranchId, Branch> {
             list: inventory.retention.index,
             chunks: BTreeMap::new(),
         });
-        merged.geometry.size = merged.geometry.size.max(inventory.geometry.size);
+        (merged.epoch, merged.geometry.size) =
+            (merged.epoch, merged.geometry.size).max((inventory.epoch, inventory.geometry.size));
+        merged.label.update(&inventory.label);
         if inventory.retention.index > merged.list {
             (merged.list, merged.is_volume, merged.retained) =
                 (inventory.retention.index, named, inventory.retention.retained.clone());

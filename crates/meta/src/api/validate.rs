@@ -15,18 +15,17 @@ pub enum NameError {
     #[error("the name is empty")]
     Empty,
     /// The name exceeds [`NAME_MAX`] bytes.
-    #[error("the name is longer than 63 bytes")]
+    #[error("the name is longer than {NAME_MAX} bytes")]
     TooLong,
     /// The name contains a character that is not allowed.
     #[error("a name may contain only letters, digits, '-', '_' and '.'")]
     Character,
-    /// The first or last character is punctuation.
-    #[error("a name must begin and end with a letter or a digit")]
-    FirstOrLast,
+    /// The name would look like a command-line option or a relative path.
+    #[error("a name must not begin with '-' or '.'")]
+    First,
 }
 
-/// Checks a name: 1 to 63 ASCII letters, digits, `-`, `_` or `.`, beginning and ending with a letter or
-/// digit.
+/// Checks a name: 1 to [`NAME_MAX`] ASCII letters, digits, `-`, `_` or `.`, not beginning with `-` or `.`.
 ///
 /// # Errors
 ///
@@ -38,14 +37,12 @@ pub fn check_name(name: &str) -> Result<(), AdminRefusal> {
         NameError::TooLong
     } else if !name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.')) {
         NameError::Character
-    } else if !name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        || !name.ends_with(|c: char| c.is_ascii_alphanumeric())
-    {
-        NameError::FirstOrLast
+    } else if name.starts_with(['-', '.']) {
+        NameError::First
     } else {
         return Ok(());
     };
-    Err(AdminRefusal::BadName { name: name.chars().take(80).collect(), fault })
+    Err(AdminRefusal::BadName { name: name.chars().take(2 * NAME_MAX).collect(), fault })
 }
 
 /// Returns the valid volume size that is closest to `size`, in bytes.
@@ -139,19 +136,18 @@ mod tests {
 
     #[test]
     fn an_invalid_name_is_refused_with_the_reason() {
-        for good in ["v", "vol-1", "a.b_c", "7", &"x".repeat(63)] {
+        for good in ["v", "vol-1", "a.b_c", "7", "__base__", "old_", "pre-", &"x".repeat(128)] {
             assert_eq!(check_name(good), Ok(()), "{good}");
         }
         for (bad, fault) in [
             ("", NameError::Empty),
-            (&"x".repeat(64) as &str, NameError::TooLong),
+            (&"x".repeat(129) as &str, NameError::TooLong),
             ("a b", NameError::Character),
             ("a@s", NameError::Character),
             ("a/b", NameError::Character),
             ("\u{e9}", NameError::Character),
-            ("-a", NameError::FirstOrLast),
-            ("a.", NameError::FirstOrLast),
-            ("..", NameError::FirstOrLast),
+            ("-a", NameError::First),
+            ("..", NameError::First),
         ] {
             assert_eq!(check_name(bad), Err(AdminRefusal::BadName { name: bad.to_owned(), fault }));
         }

@@ -95,6 +95,7 @@ pub enum EventKind {
     MetadataRestored { lineage: u8 },
     Unfrozen { name: String },
     Adopted { name: String, branch: BranchId },
+    NameSuperseded { name: String, instead: String },
     Discarded { name: String, branch: BranchId },
     DriveLost { drive: DriveId },
     LossAccepted { name: String, reason: String },
@@ -156,6 +157,7 @@ impl EventKind {
             EventKind::BlocksLost { .. } => "BlocksLost",
             EventKind::MetadataRestored { .. } => "MetadataRestored",
             EventKind::Unfrozen { .. } => "Unfrozen",
+            EventKind::NameSuperseded { .. } => "NameSuperseded",
             EventKind::Adopted { .. } => "Adopted",
             EventKind::Discarded { .. } => "Discarded",
             EventKind::DriveLost { .. } => "DriveLost",
@@ -180,6 +182,7 @@ impl EventKind {
             | EventKind::Shrinking { discard: true, .. }
             | EventKind::BadBlocks { found: 1.., .. }
             | EventKind::MetadataRestored { .. }
+            | EventKind::NameSuperseded { .. }
             | EventKind::Discarded { .. }
             | EventKind::DriveLost { .. }
             | EventKind::LossAccepted { .. }
@@ -335,6 +338,10 @@ impl fmt::Display for EventKind {
             }
             EventKind::Unfrozen { name } => write!(f, "Volume {name} is unfrozen: its drives have reported"),
             EventKind::Adopted { name, branch } => write!(f, "Adopted volume {name} ({branch})"),
+            EventKind::NameSuperseded { name, instead } => write!(
+                f,
+                "A recovered volume {name} is now named {instead}, because another volume had that name later"
+            ),
             EventKind::Discarded { name, branch } => {
                 write!(f, "Discarded the found replicas of volume {name} ({branch})")
             }

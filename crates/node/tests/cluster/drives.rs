@@ -32,6 +32,8 @@ fn retention_list_waits_for_the_drive_to_be_mounted_and_is_reported() {
         has_volume: true,
         retained: retained.iter().map(|g| Generation(*g)).collect(),
         incomplete: Vec::new(),
+        label: proto::VolumeLabel::default(),
+        size: 0,
     };
     let drive = drive_of(3);
     cluster.kill(3);

@@ -7,7 +7,7 @@ use crate::configuration::Configuration;
 use crate::generations::Generations;
 use crate::ids::{BranchId, ChunkIndex, Epoch, Generation, Incarnation, NodeId};
 use crate::units::Geometry;
-use crate::views::CommitIndex;
+use crate::views::{CommitIndex, VolumeLabel};
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of replicas in one message. It keeps a message well below one megabyte.
@@ -18,8 +18,8 @@ pub const REPLICAS_MAX: usize = 4096;
 pub struct BranchInventory {
     /// The branch's ID.
     pub branch: BranchId,
-    /// The name of the volume.
-    pub name: String,
+    /// The newest label of the volume that the drive has received.
+    pub label: VolumeLabel,
     /// The volume's size and chunk size, as last stored on this drive.
     pub geometry: Geometry,
     /// The branch and generation that this branch was cloned from, even if it has since been flattened.
@@ -98,7 +98,7 @@ mod tests {
     fn splitting_preserves_every_replica() {
         let branch = |b: u64, n: u32| BranchInventory {
             branch: BranchId(b),
-            name: String::new(),
+            label: VolumeLabel::default(),
             geometry: Geometry { size: 0, chunk_shift: 24 },
             parent: None,
             epoch: Epoch(1),

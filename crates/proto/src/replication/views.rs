@@ -6,7 +6,7 @@
 
 use crate::generations::Generations;
 use crate::ids::{BranchId, ChunkIndex, Generation, Incarnation, LogIndex};
-use crate::limits::LINEAGE_BITS;
+use crate::limits::{LINEAGE_BITS, NAME_MAX, VOLUME_SIZE_MAX};
 use serde::{Deserialize, Serialize};
 
 /// Orders the states that metad has committed. It combines the lineage (top 6 bits) with the Raft log index.
@@ -27,6 +27,29 @@ impl CommitIndex {
         let shift = 64 - LINEAGE_BITS;
         assert!(index.0 >> shift == 0 && lineage >> LINEAGE_BITS == 0, "lineage or log index out of range");
         CommitIndex(u64::from(lineage) << shift | index.0)
+    }
+}
+
+/// The name and trash state of a branch's volume. Drives store it for recovery without metad.
+///
+/// Names are reused, so only the newest label of a branch counts, and of two branches with the same name, only
+/// the one with the newer label can still have it.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub struct VolumeLabel {
+    /// The volume's name.
+    pub name: String,
+    /// Whether the volume is in the trash, where it does not occupy its name.
+    pub in_trash: bool,
+    /// A commit index at which the other fields were true.
+    pub as_of: CommitIndex,
+}
+
+impl VolumeLabel {
+    /// Replaces this label with `other` if that is newer.
+    pub fn update(&mut self, other: &VolumeLabel) {
+        if other.as_of > self.as_of {
+            self.clone_from(other);
+        }
     }
 }
 
@@ -114,15 +137,22 @@ pub struct RetentionList {
     /// this list. This includes removed replicas that may still exist, because a reader with outdated
     /// locations could ask them. All other replicas have every retained generation that is sealed.
     pub incomplete: Vec<(ChunkIndex, Incarnation)>,
+    /// The volume's current label. A volume can be renamed or deleted without a session to tell the drives.
+    pub label: VolumeLabel,
+    /// The volume's size in bytes, or 0 while chunks are being created. It only ever raises the stored size, for a
+    /// volume that grew without a session.
+    pub size: u64,
 }
 
 impl RetentionList {
-    /// Returns whether the generations are consistent with each other. Check this for every list received
+    /// Returns whether the fields are within their limits and consistent. Check this for every list received
     /// over the network.
     pub fn is_valid(&self) -> bool {
         self.first_unsealed.0 > 0
             && self.first_unsealed <= self.head
             && self.retained.last().is_none_or(|g| g < self.head)
+            && self.label.name.len() <= NAME_MAX
+            && self.size <= VOLUME_SIZE_MAX
     }
 }
 
@@ -172,6 +202,8 @@ mod tests {
             has_volume: true,
             retained: kept.iter().map(|g| Generation(*g)).collect(),
             incomplete: Vec::new(),
+            label: VolumeLabel::default(),
+            size: 0,
         };
         assert!(list(3, 3, &[1, 2]).is_valid());
         assert!(list(2, 3, &[1, 2]).is_valid());

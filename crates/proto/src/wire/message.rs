@@ -57,8 +57,8 @@ pub enum View {
 pub struct BranchInfo {
     /// The branch's ID.
     pub branch: BranchId,
-    /// The name of the volume.
-    pub name: String,
+    /// The volume's label as of the session's attach.
+    pub label: crate::views::VolumeLabel,
     /// The volume's size and chunk size.
     pub geometry: Geometry,
     /// For a clone, the branch and generation from which absent blocks are read.

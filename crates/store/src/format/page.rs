@@ -7,10 +7,12 @@
 //! describe branches, replicas, retained generations and zero markers.
 
 use super::crc_without;
+use proto::limits::NAME_MAX;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::{
     BranchId, ChunkIndex, CommitIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation, Generations,
-    Geometry, Incarnation, Member, MemberState, NodeId, PageBuf, ReplicaLocation, Version, Watermarks,
+    Geometry, Incarnation, Member, MemberState, NodeId, PageBuf, ReplicaLocation, Version, VolumeLabel,
+    Watermarks,
 };
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -259,8 +261,9 @@ pub struct BranchRecord {
     pub parent: Option<(BranchId, Generation)>,
     /// The volume's size and chunk size.
     pub geometry: Geometry,
-    /// The volume's name, for metadata recovery and salvage. At most 64 bytes are stored.
-    pub name: String,
+    /// The volume's newest label, for metadata recovery and salvage. At most [`NAME_MAX`] bytes of the name are
+    /// stored.
+    pub label: VolumeLabel,
     /// The newest retention list applied.
     pub retention: RetentionRecord,
 }
@@ -374,7 +377,7 @@ struct RawBranch {
     kind: u8,
     chunk_shift: u8,
     name_length: u8,
-    reserved: u8,
+    in_trash: u8,
     epoch: U32,
     branch: U64,
     holder: U32,
@@ -388,7 +391,8 @@ struct RawBranch {
     parent: U64,
     parent_generation: U32,
     reserved2: U32,
-    name: [u8; 64],
+    name: [u8; NAME_MAX],
+    label_index: U64,
     list_index: U64,
     list_first_unsealed: U32,
     list_head: U32,
@@ -498,11 +502,13 @@ pub fn slot_at(body: &[u8], at: usize) -> Option<Slot> {
 impl RawBranch {
     fn of(branch: &BranchRecord) -> RawBranch {
         let mut raw = RawBranch::new_zeroed();
-        let name = branch.name.as_bytes();
-        let length = name.len().min(64);
+        let name = branch.label.name.as_bytes();
+        let length = name.len().min(NAME_MAX);
         raw.kind = KIND_BRANCH;
         raw.chunk_shift = branch.geometry.chunk_shift;
-        raw.name_length = u8::try_from(length).expect("at most 64");
+        raw.name_length = u8::try_from(length).expect("at most NAME_MAX");
+        raw.in_trash = branch.label.in_trash.into();
+        raw.label_index = branch.label.as_of.0.into();
         raw.name[..length].copy_from_slice(&name[..length]);
         raw.epoch = branch.epoch.0.into();
         raw.branch = branch.branch.0.into();
@@ -541,7 +547,11 @@ impl RawBranch {
             generation: Generation(self.generation.get()),
             parent,
             geometry: Geometry { size: self.size.get(), chunk_shift: self.chunk_shift },
-            name: std::str::from_utf8(name).ok()?.to_owned(),
+            label: VolumeLabel {
+                name: std::str::from_utf8(name).ok()?.to_owned(),
+                in_trash: self.in_trash != 0,
+                as_of: CommitIndex(self.label_index.get()),
+            },
             retention: RetentionRecord {
                 index: CommitIndex(self.list_index.get()),
                 first_unsealed: Generation(self.list_first_unsealed.get()),
@@ -694,7 +704,8 @@ mod tests {
                 watermarks: Watermarks { committed: Version::new(Epoch(1), numbers[3]), durable: Version::new(Epoch(1), numbers[4]) },
                 clear_seq: numbers[5], generation: Generation(small[4]),
                 parent: parent.then(|| (BranchId(numbers[6]), Generation(small[5].max(1)))),
-                geometry: Geometry { size: numbers[7] % VOLUME_SIZE_MAX, chunk_shift: 24 }, name: "v".into(), retention,
+                geometry: Geometry { size: numbers[7] % VOLUME_SIZE_MAX, chunk_shift: 24 }, retention,
+                label: VolumeLabel { name: "v".repeat(NAME_MAX), in_trash: parent, as_of: CommitIndex(numbers[5]) },
             });
             let location = ReplicaLocation { node: NodeId(small[3]), drive: DriveId(numbers[3]), incarnation: Incarnation(numbers[4]) };
             let member = Member { location, state: MemberState::Stale };

@@ -147,7 +147,7 @@ impl Store {
     /// Creates or updates a branch and some of its replicas. An older incarnation of a replica is deleted.
     fn create(&mut self, scope: &Scope, info: &BranchInfo, chunks: &[ChunkRecord]) -> Result<(), Refusal> {
         let valid = info.branch == scope.branch
-            && info.name.len() <= NAME_MAX
+            && info.label.name.len() <= NAME_MAX
             && (CHUNK_SHIFT_MIN..=CHUNK_SHIFT_MAX).contains(&info.geometry.chunk_shift);
         if !valid {
             return Err(Refusal::Invalid);
@@ -304,7 +304,7 @@ fn clear_lost_write(cx: &mut Context, replica: ReplicaIndex) {
 fn upsert_branch(cx: &mut Context, scope: &Scope, info: &BranchInfo) {
     let Disk { records, journal, .. } = cx.disk_mut();
     if let Some(Branch { record, .. }) = records.branch_mut(info.branch) {
-        record.name.clone_from(&info.name);
+        record.label.update(&info.label);
         record.geometry = info.geometry;
         record.generation = record.generation.max(info.generation);
         return;
@@ -318,7 +318,7 @@ fn upsert_branch(cx: &mut Context, scope: &Scope, info: &BranchInfo) {
         generation: info.generation,
         parent: info.parent,
         geometry: info.geometry,
-        name: info.name.clone(),
+        label: info.label.clone(),
         retention: RetentionRecord::default(),
     });
     cx.queue_slot(info.branch, slot, Completion::None);

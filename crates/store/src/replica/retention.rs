@@ -81,7 +81,10 @@ pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: &R
     let (slot, replicas) = (branch.slot, branch.replica_list());
     let (first_unsealed, head) =
         (previous.first_unsealed.max(list.first_unsealed), previous.head.max(list.head));
-    records.branch_mut(id).expect("the branch exists").record.retention = RetentionRecord {
+    let record = &mut records.branch_mut(id).expect("the branch exists").record;
+    record.label.update(&list.label);
+    record.geometry.size = record.geometry.size.max(list.size);
+    record.retention = RetentionRecord {
         index,
         first_unsealed,
         head,

@@ -62,7 +62,8 @@ pub fn create(
     incarnations: &[u64],
 ) -> Request {
     let generation = Generation(generation);
-    let info = BranchInfo { branch: BRANCH, name: "vol1".into(), geometry, parent, generation };
+    let label = proto::VolumeLabel { name: "vol1".into(), ..Default::default() };
+    let info = BranchInfo { branch: BRANCH, label, geometry, parent, generation };
     let chunks = (0..).zip(incarnations).map(|(chunk, incarnation)| ChunkRecord {
         chunk: ChunkIndex(chunk),
         incarnation: Incarnation(*incarnation),

@@ -270,6 +270,8 @@ pub fn list(index: u64, open: u32, head: u32, kept: &[u32]) -> RetentionList {
         has_volume: true,
         retained: set(kept),
         incomplete: Vec::new(),
+        label: proto::VolumeLabel::default(),
+        size: 0,
     }
 }
 

@@ -637,6 +637,8 @@ impl World {
             has_volume: true,
             retained: self.snapshots.retained.iter().map(|g| Generation(*g)).collect(),
             incomplete: behind.map(|c| (ChunkIndex(c as u32), Incarnation(self.incarnations[c]))).collect(),
+            label: proto::VolumeLabel::default(),
+            size: 0,
         });
     }
     /// Deletes a snapshot, marks the stale replicas as complete, or loses a list. Then issues a new list.

@@ -16,7 +16,7 @@ use crate::rpc::{MetaPurpose, Purpose, backoff};
 use proto::control::MetaRequest;
 use proto::limits::RESPONSE_TIMEOUT;
 use proto::message::{BranchInfo, ChunkRecord, Request};
-use proto::{ChunkIndex, CommitIndex, Configuration, Geometry, Span, Time};
+use proto::{ChunkIndex, CommitIndex, Configuration, Geometry, Span, Time, VolumeLabel};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most records in one message, which keeps it well below `limits::FRAME_BODY_MAX`.
@@ -66,6 +66,8 @@ pub(crate) struct Provisioner {
     growing: Option<Geometry>,
     /// The metad log index as of which the size is known. Older notifications are ignored.
     size_as_of: CommitIndex,
+    /// The metad log index of the attach, as of which the volume's name is known.
+    attached_at: CommitIndex,
     size_sent_at: Table<DriveIx, Time>,
 }
 
@@ -80,7 +82,8 @@ impl Provisioner {
             cx.geometry.size = cx.geometry.size.min(created * cx.geometry.chunk_bytes());
             cx.phase = Phase::Fencing;
         }
-        Provisioner { growing, size_as_of: cx.attached.views.index, ..Provisioner::default() }
+        let attached_at = cx.attached.views.index;
+        Provisioner { growing, size_as_of: attached_at, attached_at, ..Provisioner::default() }
     }
 
     pub fn is_growing(&self) -> bool {
@@ -105,7 +108,11 @@ impl Provisioner {
     pub fn branch_info(&self, cx: &Context) -> BranchInfo {
         BranchInfo {
             branch: cx.branch,
-            name: cx.attached.name.clone(),
+            label: VolumeLabel {
+                name: cx.attached.name.clone(),
+                in_trash: cx.attached.in_trash,
+                as_of: self.attached_at,
+            },
             geometry: self.geometry_to_record(cx),
             parent: cx.attached.origin,
             generation: cx.generation,

@@ -38,8 +38,11 @@ impl Adopt {
         let list =
             change.control().call(v1::ListVolumesRequest {}, Rpc::list_volumes).await.unwrap_or_default();
         let volume = list.volumes.into_iter().find(|volume| volume.id == id);
-        let name = volume.map_or_else(|| format!("v{id}"), |volume| volume.name);
-        Ok(Output::message("cluster.adopt/1", format!("Adopted {found} as volume {name}")))
+        let message = match volume {
+            Some(volume) => format!("Adopted {found} as volume {}", volume.name),
+            None => format!("Adopted {found} as volume v{id}. If it had been deleted, it is in the trash"),
+        };
+        Ok(Output::message("cluster.adopt/1", message))
     }
 }
 

@@ -33,8 +33,8 @@ pub struct Salvage {
     /// Copy a snapshot, identified by a generation from the listing [default: the current contents]
     #[arg(long, value_name = "N", requires = "volume")]
     generation: Option<u32>,
-    /// Size of the image. Give this if the volume was resized, because the drives do not record every resize
-    /// [default: the size recorded on the drives]
+    /// Size of the image. Drives do not record the size of a snapshot, so give it if the volume was resized
+    /// since [default: the size recorded on the drives]
     #[arg(long, requires = "volume", value_parser = parse_size)]
     size: Option<u64>,
 }

@@ -5,7 +5,7 @@
 //!
 //! Lists are computed from the rows when they are sent, and are never stored. A `pending_lists` row only
 //! records that a drive has not yet acknowledged a recent enough list. A branch that never had a snapshot
-//! needs no lists.
+//! needs a list only when its label or size changes.
 //!
 //! A list also names the drive's incomplete replicas; `docs/decisions/0010-retention-lists.md` explains why.
 
@@ -15,7 +15,7 @@ use crate::state::rows::Key;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::{
     BranchId, BranchViews, ChunkIndex, CommitIndex, DriveId, Generation, Generations, Incarnation,
-    RetentionList, Sealing,
+    RetentionList, Sealing, VolumeLabel,
 };
 use std::collections::BTreeSet;
 
@@ -66,6 +66,18 @@ impl MetaState {
         volume.is_some_and(|v| v.branch == branch)
     }
 
+    /// Returns the current label of the branch's volume. The name is the branch's ID if there is no volume.
+    pub fn label(&self, branch: BranchId) -> VolumeLabel {
+        let volume = self.branches.get(&branch).map(|row| row.volume);
+        let name =
+            volume.and_then(|id| self.any_volume(id)).map_or_else(|| branch.to_string(), |v| v.name.clone());
+        VolumeLabel {
+            name,
+            in_trash: volume.is_some_and(|id| self.trash.contains_key(&id)),
+            as_of: self.list_index(),
+        }
+    }
+
     /// Computes the current retention list of a branch for one drive.
     pub fn retention_list(&self, branch: BranchId, drive: DriveId) -> Option<RetentionList> {
         let row = self.branches.get(&branch)?;
@@ -96,6 +108,8 @@ impl MetaState {
                 .filter_map(behind)
                 .chain(discarded)
                 .collect(),
+            label: self.label(branch),
+            size: if row.pending_placement().is_none() { row.geometry.size } else { 0 },
         })
     }
 

@@ -54,6 +54,7 @@ impl MetaState {
         let kind = EventKind::VolumeTrashed { name: volume.name.clone(), until_ms, forced: force.cloned() };
         self.trash.insert(id, Trashed { volume, trashed_ms: at, until_ms });
         self.record_change(Change::Branch(branch));
+        self.label_changed(id, branch);
         self.log_event(at, kind);
         Ok(AdminResponse::Trashed { until_ms })
     }
@@ -73,6 +74,7 @@ impl MetaState {
         self.mark_dirty(Key::Trash(id));
         self.mark_dirty(Key::Volume(id));
         self.record_change(Change::Branch(branch));
+        self.label_changed(id, branch);
         self.log_event(at, EventKind::VolumeRestored { name: name.to_owned(), was });
         Ok(AdminResponse::VolumeCreated { volume: id })
     }

@@ -241,10 +241,27 @@ impl MetaState {
         if self.index.volume_names.contains_key(to) {
             return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: to.to_owned() });
         }
+        let (name, branch) = (from.to_owned(), volume.branch);
+        self.check_not_frozen(branch)?;
+        let row = &self.branches[&branch];
+        // NBD clients reconnect by name, so a guest would lose its disk or get the name's next owner.
+        if let Some(node) = row.in_use_on(at) {
+            return Err(AdminRefusal::InUse {
+                name,
+                node,
+                node_name: self.node_name(node),
+                epoch: row.epoch,
+            });
+        }
+        // Drives without replica records would not store the new label.
+        if row.phase == Phase::Creating {
+            return Err(AdminRefusal::NotReady { name });
+        }
         self.index.volume_names.remove(from);
         self.index.volume_names.insert(to.to_owned(), id);
         to.clone_into(&mut self.volumes.get_mut(&id).expect("looked up above").name);
         self.mark_dirty(Key::Volume(id));
+        self.label_changed(id, branch);
         self.log_event(at, EventKind::VolumeRenamed { from: from.to_owned(), to: to.to_owned() });
         Ok(AdminResponse::Done)
     }
@@ -282,6 +299,8 @@ impl MetaState {
             row.placement += 1;
             row.placement_first = old_chunks;
             self.append_chunks(at, branch, plan);
+        } else if row.session.is_none() {
+            self.queue_retention_lists(branch);
         }
         self.mark_dirty(Key::Branch(branch));
         self.record_change(Change::Resized(branch));

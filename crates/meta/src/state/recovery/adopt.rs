@@ -15,7 +15,7 @@ use crate::state::event::EventKind;
 use crate::state::model::{Branch, Class, Phase, Volume};
 use crate::state::rows::Key;
 use proto::limits::COPIES_MAX;
-use proto::{BranchId, Epoch, Generation, Level, ReplicaLocation, VolumeId};
+use proto::{BranchId, Epoch, Generation, Level, ReplicaLocation, VolumeId, VolumeLabel};
 
 /// The branches that must be adopted together: the requested one, and the ancestors that rollbacks replaced.
 struct Adoption {
@@ -26,39 +26,44 @@ struct Adoption {
 }
 
 impl MetaState {
-    /// Adopts a found branch as a volume. `name` defaults to the name recorded on the drives.
+    /// Adopts a found branch for an administrator. Without `name`, it gets the label recorded on the drives.
     pub(super) fn apply_adopt(&mut self, at: u64, branch: BranchId, name: Option<&String>) -> Decision {
         let adoption = self.adoption(branch)?;
-        let recorded = &adoption.new[0].1.name;
-        let name = name.unwrap_or(recorded).clone();
-        check_name(&name)?;
+        let label = match name {
+            Some(name) => VolumeLabel { name: name.clone(), in_trash: false, as_of: self.list_index() },
+            None => adoption.new[0].1.label.clone(),
+        };
         let replaced = adoption.replaced.as_ref().map(|(b, _)| self.branches[b].volume);
-        let volume = replaced.filter(|v| self.volumes.get(v).is_some_and(|v| v.name == name));
-        if volume.is_none() && self.index.volume_names.contains_key(&name) {
-            return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name });
+        let holder = self.index.volume_names.get(&label.name).copied();
+        if !label.in_trash && holder.is_some() && holder != replaced {
+            return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: label.name });
         }
-        if volume.is_none() && adoption.replaced.is_some() {
-            // Under another name, the known volume would keep pointing at the parent, which would stay
-            // frozen.
+        if name.is_some() && replaced.is_some() && holder != replaced {
+            // The known volume cannot keep its name beside the new one, because its contents are gone.
             let reason =
                 "this branch is the result of a rollback and must be adopted under its volume's name"
                     .to_owned();
-            return Err(AdminRefusal::Frozen { name, reason });
+            return Err(AdminRefusal::Frozen { name: label.name, reason });
         }
-        let volume = volume.unwrap_or_else(|| {
+        self.adopt(at, adoption, &label)
+    }
+
+    fn adopt(&mut self, at: u64, adoption: Adoption, label: &VolumeLabel) -> Decision {
+        check_name(&label.name)?;
+        let (branch, recorded) = (adoption.new[0].0, adoption.new[0].1.label.clone());
+        let volume = adoption.replaced.as_ref().map(|(b, _)| self.branches[b].volume).unwrap_or_else(|| {
             self.header.last_volume += 1;
             VolumeId(self.header.last_volume)
         });
-        self.volumes.insert(volume, Volume { name: name.clone(), branch, created_ms: at });
-        self.index.volume_names.insert(name.clone(), volume);
-        self.mark_dirty(Key::Volume(volume));
+        self.place_volume(at, volume, Volume { name: label.name.clone(), branch, created_ms: at }, label);
         if let Some((old, reconstructed)) = adoption.replaced {
             self.install(at, old, reconstructed);
         }
         for (b, reconstructed) in adoption.new.into_iter().rev() {
             self.insert_found(at, b, volume, reconstructed);
         }
-        self.log_event(at, EventKind::Adopted { name, branch });
+        self.correct_label(branch, &recorded);
+        self.log_event(at, EventKind::Adopted { name: self.branch_name(branch), branch });
         Ok(AdminResponse::VolumeCreated { volume })
     }
 
@@ -85,7 +90,7 @@ impl MetaState {
             if unknown(parent) {
                 let found = reconstructed(parent)?;
                 if !self.was_replaced_by_rollback(parent) {
-                    return Err(AdminRefusal::ParentNotAdopted { name: found.name, branch: parent });
+                    return Err(AdminRefusal::ParentNotAdopted { name: found.label.name, branch: parent });
                 }
                 new.push((parent, found));
             } else if !self.branches.contains_key(&parent) {
@@ -162,7 +167,7 @@ impl MetaState {
     }
 
     /// Adopts a found branch and its forks as soon as they are complete, if the metadata is being rebuilt
-    /// from the drives alone. If the name is taken, the branch ID is appended.
+    /// from the drives alone.
     pub(super) fn auto_adopt(&mut self, at: u64, branch: BranchId) {
         if !self.recovery.as_ref().is_some_and(|r| r.from_drives) {
             return;
@@ -172,13 +177,9 @@ impl MetaState {
             if self.unreported_ancestor(b).is_some() {
                 continue;
             }
-            let adopted = match self.apply_adopt(at, b, None) {
-                Err(AdminRefusal::Exists { name, .. }) => {
-                    self.apply_adopt(at, b, Some(&format!("{name}-{b}"))).is_ok()
-                }
-                other => other.is_ok(),
-            };
-            if adopted {
+            let Ok(adoption) = self.adoption(b) else { continue };
+            let label = adoption.new[0].1.label.clone();
+            if self.adopt(at, adoption, &label).is_ok() {
                 next.extend(self.found_forks(b, None));
             }
         }
@@ -191,7 +192,7 @@ impl MetaState {
         if !clones.is_empty() {
             return Err(AdminRefusal::HasClones { name: branch.to_string(), clones });
         }
-        let name = self.found_of(branch).next().map(|(_, f)| f.name.clone());
+        let name = self.found_label(branch).map(|label| label.name.clone());
         let Some(name) = name else {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Found, name: branch.to_string() });
         };

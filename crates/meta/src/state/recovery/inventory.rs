@@ -191,7 +191,9 @@ impl MetaState {
             return;
         }
         if let Ok(reconstructed) = self.reconstruct(branch) {
+            let label = reconstructed.label.clone();
             self.install(at, branch, reconstructed);
+            self.recover_label(at, branch, &label);
             let name = self.branch_name(branch);
             self.log_event(at, EventKind::Unfrozen { name });
             self.erase_if_unreferenced(branch);

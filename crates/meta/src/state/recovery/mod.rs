@@ -9,11 +9,12 @@
 //! on drives are listed as *found* until an administrator adopts or discards them. When rebuilding from the
 //! drives alone, they are adopted automatically.
 //!
-//! Read `restore.rs`, `inventory.rs`, `reconstruct.rs` and `adopt.rs` in that order. See
+//! Read `restore.rs`, `inventory.rs`, `reconstruct.rs`, `adopt.rs` and `labels.rs` in that order. See
 //! `docs/internals/consistency.md#metadata-loss` for the failures that these rules prevent.
 
 mod adopt;
 mod inventory;
+mod labels;
 mod reconstruct;
 mod restore;
 mod view;
@@ -38,6 +39,9 @@ pub struct Recovery {
     /// For each branch in the backup, the version up to which the backup knows its history. A branch that was
     /// already frozen in the backup keeps its earlier version.
     pub known_as_of: BTreeMap<BranchId, CommitIndex>,
+    /// For each recovered volume, the version as of which its label is known. The entry is removed when an
+    /// administrator changes the label, which then overrides anything on the drives.
+    pub labels_as_of: BTreeMap<VolumeId, CommitIndex>,
     /// There was no backup, so complete branches are adopted automatically.
     pub from_drives: bool,
     /// For each restore, the IDs that the lost metadata may have allocated.
@@ -169,7 +173,7 @@ impl MetaState {
     /// Like `found_forks`, but returns names for messages.
     pub(crate) fn found_clones(&self, branch: BranchId, of: Option<Generation>) -> Vec<String> {
         let named = |b: BranchId| {
-            let name = self.found_of(b).next().map_or("", |(_, f)| f.name.as_str());
+            let name = self.found_label(b).map_or("", |label| &label.name);
             format!("{name} ({b}, not adopted)")
         };
         self.found_forks(branch, of).into_iter().map(named).collect()

@@ -15,7 +15,7 @@ use proto::inventory::{BranchInventory, ReplicaInventory, StoredRetention};
 use proto::limits::LINEAGE_BITS;
 use proto::{
     BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation, Geometry, Member,
-    MemberState, NodeId,
+    MemberState, NodeId, VolumeLabel,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +41,8 @@ pub(crate) enum Blocker {
 /// The state of a branch as derived from the backup and the inventories.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Reconstructed {
-    pub name: String,
+    /// The newest label on any drive.
+    pub label: VolumeLabel,
     pub chunks: Vec<Configuration>,
     /// The inferred number of replicas per chunk.
     pub copies: usize,
@@ -279,7 +280,7 @@ impl MetaState {
             sources.reported.iter().map(|(_, b)| b.generation).max().expect("at least one drive reported");
         let generation = sources.row.map_or(written, |r| r.generation.max(written)).max(list.head);
         Ok(Reconstructed {
-            name: newest.name.clone(),
+            label: self.found_label(branch).cloned().unwrap_or_default(),
             copies: sources.copies(expected),
             chunks,
             geometry,
@@ -296,7 +297,7 @@ impl MetaState {
     fn backup_only(&self, branch: BranchId, chunks: Vec<Configuration>) -> Reconstructed {
         let row = &self.branches[&branch];
         Reconstructed {
-            name: self.branch_name(branch),
+            label: VolumeLabel { as_of: proto::CommitIndex(0), ..self.label(branch) },
             chunks,
             copies: usize::from(row.class.copies),
             geometry: row.geometry,

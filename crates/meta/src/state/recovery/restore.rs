@@ -41,10 +41,17 @@ impl MetaState {
         let known_of =
             |b: &BranchId| if self.frozen.contains_key(b) { before.known_as_of(*b) } else { known };
         let known_as_of = self.branches.keys().map(|b| (*b, known_of(b))).collect();
+        let volumes = self.volumes.iter().chain(self.trash.iter().map(|(id, t)| (id, &t.volume)));
+        let labels_as_of = volumes.map(|(id, v)| (*id, known_of(&v.branch))).collect();
         let mut all = before.lost_ids;
         all.push(lost);
-        self.recovery =
-            Some(Recovery { restored_ms: at_ms, known_as_of, lost_ids: all, ..Recovery::default() });
+        self.recovery = Some(Recovery {
+            restored_ms: at_ms,
+            known_as_of,
+            labels_as_of,
+            lost_ids: all,
+            ..Recovery::default()
+        });
         self.found.clear();
         self.frozen = self.branches.keys().map(|b| (*b, at_ms)).collect();
         self.abort_running_work(at_ms);

@@ -71,7 +71,7 @@ impl MetaState {
             };
             FoundView {
                 branch,
-                name: newest.name.clone(),
+                name: self.found_label(branch).unwrap_or(&newest.label).name.clone(),
                 size: newest.geometry.size,
                 parent: newest.parent.map(|(p, _)| p),
                 replicas: rows.iter().map(|f| f.replicas.len() as u64).sum(),

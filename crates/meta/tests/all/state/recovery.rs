@@ -44,7 +44,7 @@ fn inventory_of(truth: &MetaState, drive: DriveId) -> Vec<BranchInventory> {
         };
         (!replicas.is_empty()).then(|| BranchInventory {
             branch: *id,
-            name: truth.volumes().get(&row.volume).map_or_else(|| "gone".into(), |v| v.name.clone()),
+            label: truth.label(*id),
             geometry: row.geometry,
             parent: row.parent.map(|l| (l.branch, l.generation)),
             epoch: row.epoch,
@@ -707,6 +707,64 @@ fn volumes_snapshots_and_clones_are_recovered_from_the_drives_alone() {
         [(branch, Generation(1))]
     );
     assert_eq!((a.copies, a.min_in_sync), (3, 2));
+}
+
+/// Rebuilds the metadata of nodes 1 to 6 from their drives, which report in the given order.
+fn rebuild(world: &mut World, order: [u32; 6], truth_of: impl Fn(u32) -> MetaState) {
+    install_state(world, MetaState::from_drives(ClusterId(77), "c", "t", RESTORE_MS));
+    for n in order {
+        rejoin(world, n);
+        report(world, &truth_of(n), n);
+    }
+}
+
+#[test]
+fn a_reused_name_is_recovered_for_the_newest_volume() {
+    let (mut world, volume, old) = World::with_volume(6, MIB);
+    let before_deletion = world.state.clone();
+    world.admin(trash_op(volume)).unwrap();
+    assert_eq!(world.pending_lists().len(), 3, "the drives are notified of the deletion");
+    let (_, new) = world.volume("v", MIB, &[4, 5, 6]);
+    let truth = world.state.clone();
+    for order in [[1, 2, 3, 4, 5, 6], [6, 5, 4, 3, 2, 1]] {
+        // One drive that learned of the deletion is enough.
+        rebuild(&mut world, order, |n| if n < 3 { before_deletion.clone() } else { truth.clone() });
+        assert_eq!((world.lookup("v").1, world.state.volumes().len()), (new, 1));
+        assert_eq!(world.state.trash().values().map(|t| t.volume.branch).collect::<Vec<_>>(), [old]);
+
+        rebuild(&mut world, order, |n| if n <= 3 { before_deletion.clone() } else { truth.clone() });
+        assert_eq!((world.lookup("v").1, world.lookup(&format!("v-{old}")).1), (new, old));
+        assert!(world.state.events().values().any(|event| event.kind.name() == "NameSuperseded"));
+        assert!(world.pending_lists().contains(&(drive_of(1), old)), "the drives learn the new name");
+    }
+}
+
+#[test]
+fn names_that_were_swapped_after_the_backup_stay_swapped() {
+    let (mut world, v, first) = World::with_volume(3, MIB);
+    let (w, second) = world.volume("w", MIB, &[1, 2, 3]);
+    let (deleted, _) = world.volume("deleted", MIB, &[1, 2, 3]);
+    let backup = world.state.clone();
+    for (volume, from, to) in [(v, "v", "t"), (w, "w", "v"), (v, "t", "w")] {
+        world.admin(Op::VolumeRename { volume, from: from.into(), to: to.into() }).unwrap();
+    }
+    assert_eq!(world.pending_lists().len(), 6, "the drives are notified of the new names");
+    world.admin(trash_op(deleted)).unwrap();
+    let truth = restore(&mut world, &backup);
+    report_from(&mut world, &truth, &[1, 2, 3]);
+    assert_eq!((world.lookup("w"), world.lookup("v")), ((v, first), (w, second)));
+    assert!(world.state.trash().contains_key(&deleted));
+}
+
+#[test]
+fn a_deletion_after_the_restore_overrides_the_label_on_the_drives() {
+    let (mut world, volume, branch) = World::with_volume(3, MIB);
+    let backup = world.state.clone();
+    world.guest(branch, 1);
+    let truth = restore(&mut world, &backup);
+    world.admin(trash_op(volume)).unwrap();
+    report_from(&mut world, &truth, &[1, 2, 3]);
+    assert!(world.state.volume_named("v").is_none() && world.pending_lists().len() == 3);
 }
 
 #[test]

@@ -435,6 +435,8 @@ fn reference_list(s: &MetaState, branch: BranchId, drive: DriveId) -> RetentionL
         has_volume: s.volumes().values().any(|v| v.branch == branch),
         retained,
         incomplete,
+        label: s.label(branch),
+        size: row.geometry.size,
     }
 }
 

@@ -96,7 +96,7 @@ fn info() -> impl Strategy<Value = BranchInfo> {
     (any::<u64>(), "[a-z]{1,20}", prop::option::of((any::<u64>(), any::<u32>()))).prop_map(
         |(branch, name, parent)| BranchInfo {
             branch: BranchId(branch),
-            name,
+            label: crate::VolumeLabel { name, in_trash: branch % 2 == 0, as_of: crate::CommitIndex(branch) },
             geometry: Geometry { size: 1 << 30, chunk_shift: 28 },
             parent: parent.map(|(b, g)| (BranchId(b), Generation(g))),
             generation: Generation(3),
@@ -529,7 +529,7 @@ fn invalid_ranges_and_geometries_are_rejected() {
         Request::Read { view: View::Head, range: overflowing, bypass_cache: false, source_process: None };
     let info = BranchInfo {
         branch: BranchId(1),
-        name: String::new(),
+        label: crate::VolumeLabel::default(),
         geometry: Geometry { size: 1 << 30, chunk_shift: 99 },
         parent: None,
         generation: Generation(1),

@@ -57,6 +57,7 @@ impl Metad {
         let attached = Attached {
             volume: VolumeId(1),
             name: "v1".into(),
+            in_trash: false,
             branch: BRANCH,
             epoch: Epoch(0),
             kind: SessionKind::Guest,
