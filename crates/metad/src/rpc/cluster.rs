@@ -480,6 +480,11 @@ impl ClusterService for ClusterRpc {
         Ok(Response::new(v1::VolumeResized { job }))
     }
 
+    async fn rename_volume(&self, request: Request<v1::RenameVolumeRequest>) -> RpcResult<Done> {
+        let args = request.into_inner();
+        self.perform(&args.request_id, AdminRequest::VolumeRename { name: args.name, to: args.to }).await
+    }
+
     async fn migrate_volume(
         &self,
         request: Request<v1::MigrateVolumeRequest>,

@@ -29,6 +29,7 @@ pub enum Command {
     Show(show::Show),
     Wait(wait::Wait),
     Resize(resize::Resize),
+    Rename(Rename),
     Migrate(Migrate),
     #[command(visible_alias = "rm")]
     Delete(trash::Delete),
@@ -52,6 +53,7 @@ impl Command {
             Command::Show(args) => block_on(args.run(context)),
             Command::Wait(args) => block_on(args.run(context)),
             Command::Resize(args) => block_on(args.run(context)),
+            Command::Rename(args) => block_on(args.run(context)),
             Command::Migrate(args) => block_on(args.run(context)),
             Command::Delete(args) => block_on(args.run(context)),
             Command::Restore(args) => block_on(args.run(context)),
@@ -65,6 +67,30 @@ impl Command {
             Command::AcceptLoss(args) => block_on(args.run(context)),
             Command::Salvage(args) => args.run(context),
         }
+    }
+}
+
+/// Rename a detached volume.
+///
+/// Its snapshots, clones, policies and quota follow. An attached volume cannot be renamed, because NBD clients
+/// reconnect by name.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("volume rename vm-100-disk-0 base-100-disk-0"))]
+pub struct Rename {
+    /// Current name of the volume.
+    volume: String,
+    /// New name of the volume.
+    new_name: String,
+}
+
+impl Rename {
+    async fn run(self, context: &Context) -> Result<Output> {
+        let Rename { volume, new_name } = self;
+        let object = format!("volume {volume} to {new_name}");
+        let change = context.change(&format!("rename {object}"))?;
+        let request = v1::RenameVolumeRequest { name: volume, to: new_name, request_id: request_id() };
+        change.send(request, Rpc::rename_volume).await?;
+        Ok(change.report(Output::message("volume.rename/1", format!("Renamed {object}"))))
     }
 }
 
