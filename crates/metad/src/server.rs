@@ -11,6 +11,7 @@ use crate::raft::state_machine::StateMachine;
 use crate::raft::types::Raft;
 use crate::raft::{LogStore, settings};
 use crate::rpc::backup::Backups;
+use crate::rpc::claims::Claims;
 use crate::rpc::cluster::ClusterRpc;
 use crate::rpc::dry_run::WithDryRuns;
 use crate::rpc::leadership::Leadership;
@@ -104,6 +105,7 @@ impl Metad {
             responsiveness,
             peer_timeout: Duration::from_millis(3 * config.election_ms),
         };
+        let claims = Claims::default();
         let backups = Backups {
             id: config.id,
             address: address.clone(),
@@ -111,13 +113,14 @@ impl Metad {
             leadership: leadership.clone(),
             db,
             snapshots: snapshots.clone(),
+            claims: claims.clone(),
         };
         Ok(Metad {
             address,
             listener,
             metrics,
             cluster: ClusterRpc { driver: driver.clone(), leadership: leadership.clone(), members, backups },
-            node: NodeRpc { driver, leadership },
+            node: NodeRpc { driver, leadership, claims },
             peers: RaftRpc::new(config.id, cluster, raft.clone(), snapshots),
             raft,
             _state_dir: dir,

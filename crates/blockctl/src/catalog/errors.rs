@@ -286,6 +286,12 @@ pub const ERRORS: &[Entry] = entries! {
     /// `blockctl cluster adopt`, and then the clone.
     E1702 "Parent must be adopted first"
 
+    /// `blockctl cluster recover-from-drives` waits for a running node that belongs to the cluster given
+    /// with `--cluster`, and none contacted the metad. Nothing was changed. If nodes of another cluster
+    /// did, the ID is probably mistyped, and the `cause` line gives theirs. Otherwise start a node, and
+    /// check `metad` in its `blockd.toml`. `--offline` skips this check.
+    E1784 "No node confirms the cluster ID"
+
     /// Either no member of a cluster responds at the given addresses, or the metads respond but have no
     /// leader. The `cause` line says which, and gives the error for each address. In the first case, start
     /// the metads and check `--endpoint`, `BLOCKD_ENDPOINT` or `--dir`. In the second, check the network

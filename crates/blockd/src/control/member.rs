@@ -169,7 +169,7 @@ impl Member {
                 return MetaResponse::Unavailable;
             }
         }
-        let response = self.metad.call(request).await;
+        let response = self.metad.call(self.cluster, request).await;
         let unknown =
             matches!(response, MetaResponse::Refused(MetaRefusal::UnknownNode | MetaRefusal::UnknownDrive));
         if unknown && matches!(request, MetaRequest::Heartbeat { .. }) {

@@ -239,12 +239,13 @@ impl MetadClient {
     }
 
     /// Sends one request and returns the response, or `Unavailable` on any failure.
-    pub async fn call(&self, request: &MetaRequest) -> MetaResponse {
+    pub async fn call(&self, cluster: proto::ClusterId, request: &MetaRequest) -> MetaResponse {
         let bytes = postcard::to_stdvec(request).expect("encoding to a vector cannot fail");
         let response = self
             .with_leader(Duration::from_nanos(request.timeout().0), |mut c| {
                 let (request, wall_ms) = (bytes.clone(), daemon::wall_ms());
-                async move { c.call(NodeRequest { request, wall_ms }).await }
+                let cluster = cluster.0.to_be_bytes().to_vec();
+                async move { c.call(NodeRequest { request, wall_ms, cluster }).await }
             })
             .await;
         match response {

@@ -41,6 +41,7 @@ pub struct Backups {
     pub leadership: Leadership,
     pub db: Db,
     pub snapshots: Snapshots,
+    pub claims: super::claims::Claims,
 }
 
 fn refuse(code: u32, message: &str, cause: &str, fix: &str) -> Status {
@@ -98,8 +99,12 @@ impl Backups {
         &self,
         cluster: ClusterId,
         name: &str,
+        offline: bool,
     ) -> Result<RestoreResponse, Status> {
         self.require_uninitialized().await?;
+        if !offline {
+            self.claims.confirm(cluster).await?;
+        }
         let token = format!("{:032x}", random_id()?);
         self.start_group(MetaState::from_drives(cluster, name, &token, wall_ms())).await
     }

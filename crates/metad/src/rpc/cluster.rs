@@ -250,7 +250,7 @@ impl ClusterService for ClusterRpc {
         let args = request.into_inner();
         meta::validate::check_name(&args.name).map_err(|e| refused(&e))?;
         let cluster = ClusterId(u128::from_be_bytes(convert::parse_id("cluster", &args.cluster)?));
-        self.backups.recover_from_drives(cluster, &args.name).await.map(Response::new)
+        self.backups.recover_from_drives(cluster, &args.name, args.offline).await.map(Response::new)
     }
 
     async fn adopt_volume(&self, request: Request<v1::AdoptVolumeRequest>) -> RpcResult<v1::VolumeCreated> {

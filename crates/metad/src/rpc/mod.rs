@@ -4,6 +4,7 @@
 //! membership and backups are handled here, because they lie outside the replicated state.
 
 pub mod backup;
+pub mod claims;
 pub mod cluster;
 mod convert;
 pub mod dry_run;

@@ -1,5 +1,6 @@
 //! Implements `NodeService`, the API that blockd uses. `node.proto` documents the calls.
 
+use super::claims::Claims;
 use super::cluster::{refused, register_response};
 use super::convert::parse_id;
 use super::leadership::Leadership;
@@ -17,6 +18,7 @@ use tonic::{Request, Response, Status};
 pub struct NodeRpc {
     pub driver: Driver,
     pub leadership: Leadership,
+    pub claims: Claims,
 }
 
 pub fn shutting_down(_: ShuttingDown) -> Status {
@@ -106,6 +108,7 @@ impl NodeService for NodeRpc {
         request: Request<RegisterRequest>,
     ) -> Result<Response<RegisterResponse>, Status> {
         let request = request.into_inner();
+        self.claims.record(&request.cluster);
         if request.control_version != CONTROL_VERSION {
             return Err(refused(&AdminRefusal::ControlVersionMismatch {
                 node_version: request.control_version,
@@ -151,6 +154,7 @@ impl NodeService for NodeRpc {
 
     async fn call(&self, request: Request<NodeRequest>) -> Result<Response<NodeResponse>, Status> {
         let call = request.into_inner();
+        self.claims.record(&call.cluster);
         let request: MetaRequest = postcard::from_bytes(&call.request)
             .map_err(|e| Status::invalid_argument(format!("malformed request: {e}")))?;
         if is_read(&request) {

@@ -247,8 +247,8 @@ impl Restore {
 
 /// Rebuild the cluster's metadata from the drives, when the metads are lost and there is no backup.
 ///
-/// `--endpoint` must name a metad with an empty state directory. Volumes and their snapshots are recovered.
-/// Snapshot names, policies and settings are not.
+/// `--endpoint` must name a metad with an empty state directory, and at least one node must be running. Volumes
+/// and their snapshots are recovered. Snapshot names, policies and settings are not.
 ///
 /// The cluster's previous metads must never be started again.
 #[derive(clap::Args, Debug)]
@@ -263,6 +263,9 @@ pub struct RecoverFromDrives {
     /// Name of the cluster.
     #[arg(long, default_value = "blockd")]
     name: String,
+    /// Do not require a running node to confirm the ID. If the ID is wrong, no node will be able to join.
+    #[arg(long)]
+    offline: bool,
     #[command(flatten)]
     metads: NewMetads,
 }
@@ -272,7 +275,7 @@ impl RecoverFromDrives {
         let (address, name) = (first_endpoint(context)?, self.name);
         let action = format!("rebuild the metadata of cluster {name} on {address} from the drives {WARNING}");
         let change = context.destructive_change(&action, &name)?;
-        let request = v1::RecoverRequest { cluster: self.cluster.to_vec(), name };
+        let request = v1::RecoverRequest { cluster: self.cluster.to_vec(), name, offline: self.offline };
         let restored = change.send_once(&address, RESTORE_TIMEOUT, request, Rpc::recover_from_drives).await?;
         self.metads.finish(context, &change, restored).await
     }

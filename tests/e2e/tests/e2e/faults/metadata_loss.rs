@@ -33,7 +33,7 @@ fn metadata_is_recovered_from_the_drives_with_release_binaries() -> Result<()> {
 }
 
 /// Deletes the state of killed metads. The file with the listen address stays, so they keep their addresses.
-fn wipe(cluster: &Cluster, metads: &str) -> Result<()> {
+pub fn wipe(cluster: &Cluster, metads: &str) -> Result<()> {
     for metad in metads.split(' ') {
         let state = cluster.dir().join(metad).join("state");
         std::fs::remove_file(state.join("metad.redb"))?;
@@ -42,7 +42,7 @@ fn wipe(cluster: &Cluster, metads: &str) -> Result<()> {
     Ok(())
 }
 
-fn address(cluster: &Cluster, metad: &str) -> Result<String> {
+pub fn address(cluster: &Cluster, metad: &str) -> Result<String> {
     Ok(std::fs::read_to_string(cluster.dir().join(metad).join("state/metad.addr"))?.trim().to_owned())
 }
 
@@ -177,7 +177,7 @@ fn recover_from_drives(host: &Host) -> Result<()> {
     check_recovered_volumes(&cluster)?;
 
     // Running nodes still had state in memory. This time only the drives are left.
-    replace_all_metads(&cluster, "all", &recovery)?;
+    replace_all_metads(&cluster, "all", &format!("{recovery} --offline"))?;
     cluster.start("all")?;
     wait_for_recovered_volumes(&cluster)?;
     check_recovered_volumes(&cluster).context("after the restart of all nodes")?;

@@ -3,7 +3,7 @@
 mod corruption;
 mod drive_file;
 mod full_drives;
-mod metadata_loss;
+pub mod metadata_loss;
 mod node_failure;
 mod power_loss;
 mod random_faults;
