@@ -1,7 +1,7 @@
 //! Round trips of streams, and the detection of every truncation and bit flip.
 
 use super::*;
-use crate::frame::BLOCK;
+use crate::frame::SECTOR;
 use proptest::prelude::*;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
@@ -27,7 +27,7 @@ fn begin() -> Begin {
 type Piece = (u64, u64, u8);
 
 fn bytes_of(blocks: u64, fill: u8) -> Vec<u8> {
-    let mut bytes = vec![fill; usize::try_from(blocks * BLOCK).unwrap()];
+    let mut bytes = vec![fill; usize::try_from(blocks * SECTOR).unwrap()];
     if !fill.is_multiple_of(2) {
         Xoshiro256PlusPlus::seed_from_u64(fill.into()).fill_bytes(&mut bytes);
     }
@@ -38,12 +38,12 @@ fn items(pieces: &[Piece]) -> Vec<Item> {
     let mut at = 0;
     let mut out = vec![];
     for (skip, blocks, fill) in pieces {
-        at += skip * BLOCK;
+        at += skip * SECTOR;
         out.push(match fill {
-            0 => Item::Zero { offset: at, length: blocks * BLOCK },
+            0 => Item::Zero { offset: at, length: blocks * SECTOR },
             _ => Item::Data { offset: at, bytes: bytes_of(*blocks, *fill) },
         });
-        at += blocks * BLOCK;
+        at += blocks * SECTOR;
     }
     out
 }

@@ -314,7 +314,8 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let client = MetadClient::new(vec!["127.0.0.1:1".into(), "127.0.0.1:2".into()], None);
         let started = Instant::now();
-        let response = runtime.block_on(client.call(&MetaRequest::Volumes { name: None }));
+        let response =
+            runtime.block_on(client.call(proto::ClusterId(1), &MetaRequest::Volumes { name: None }));
         assert_eq!(response, MetaResponse::Unavailable);
         assert!(started.elapsed() < Duration::from_millis(1500), "{:?}", started.elapsed());
         let tried = client.describe_attempts();
@@ -330,7 +331,7 @@ mod tests {
         let client = MetadClient::new(vec![address.clone(), "127.0.0.1:2".into()], None);
         let started = Instant::now();
         assert_eq!(
-            runtime.block_on(client.call(&MetaRequest::Volumes { name: None })),
+            runtime.block_on(client.call(proto::ClusterId(1), &MetaRequest::Volumes { name: None })),
             MetaResponse::Unavailable
         );
         assert!(started.elapsed() < Duration::from_millis(1500), "{:?}", started.elapsed());

@@ -95,8 +95,8 @@ fn node_without_mounted_drives_neither_grants_nor_refuses_leases() {
 #[test]
 fn open_export_follows_a_renamed_volume() {
     let (mut cluster, branch) = with_written_block();
-    cluster.metad.rename(branch, "v", "renamed");
     cluster.metad.release_session(branch);
+    cluster.metad.rename(branch, "v", "renamed");
     wait_fenced(&mut cluster, branch);
     cluster.write(1, 1, 4096, &[2; 4096]);
     assert_eq!(cluster.read(1, 1, 0, 4096), [1; 4096]);
@@ -111,6 +111,7 @@ fn open_export_follows_a_renamed_volume() {
 #[test]
 fn opening_the_new_name_only_pauses_the_existing_export() {
     let (mut cluster, branch) = with_written_block();
+    cluster.metad.release_session(branch);
     cluster.metad.rename(branch, "v", "renamed");
     cluster.host(3).paused = true;
     let write = cluster.submit_write(1, 1, 0, &[2; 4096]);
@@ -120,7 +121,7 @@ fn opening_the_new_name_only_pauses_the_existing_export() {
     cluster.run(Span::millis(500));
     cluster.host(3).paused = false;
     cluster.wait_for(Span::secs(8), |cluster| cluster.is_open(2));
-    assert_eq!(cluster.metad.epoch(branch), Epoch(3), "a new session has started");
+    assert!(cluster.metad.epoch(branch) > Epoch(3), "a new session has started");
     assert!(cluster.wait(1, write, Span::secs(5)).is_ok());
     assert_eq!([cluster.read(1, 1, 0, 4096), cluster.read(1, 2, 0, 4096)], [[2; 4096], [2; 4096]]);
 }

@@ -162,8 +162,8 @@ impl Service {
         let capacity = self.capacity_to_evacuate(state, &conditions, &drives);
         if capacity.unplaceable > 0 {
             return format!(
-                "no other node has capacity for {} chunks: add nodes or drives, or cancel the job",
-                capacity.unplaceable
+                "no other node has capacity for {}: add nodes or drives, or cancel the job",
+                crate::api::counted(capacity.unplaceable, "chunk")
             );
         }
         let Some(idle) = self.progress.stalled(self.now, id) else { return String::new() };

@@ -30,8 +30,8 @@ impl Capacity {
                 format!("no other node has capacity: add a node, or {instead}")
             }
             Capacity { chunks, unplaceable } => format!(
-                "{plan}, but no other node has capacity for {unplaceable} of {chunks} chunks: add a \
-                 node, or {instead}"
+                "{plan}, but no other node has capacity for {unplaceable} of {}: add a node, or {instead}",
+                crate::api::counted(chunks, "chunk")
             ),
         }
     }

@@ -1,5 +1,6 @@
 //! Administration of the cluster itself: nodes, drives, status and errors.
 
+mod command_line;
 mod dev_cluster;
 mod diagnostics;
 mod drain;

@@ -2,6 +2,7 @@
 
 mod clones;
 mod migration;
+mod names_and_sizes;
 mod policies;
 mod resize;
 mod snapshots;

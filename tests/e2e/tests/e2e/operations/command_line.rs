@@ -1,0 +1,190 @@
+//! Properties of all commands: node names, dry runs, and the error for a lost quorum.
+
+use crate::faults::metadata_loss::address;
+use anyhow::{Result, ensure};
+use e2e::{Cluster, Host, Json, Process, Run, eventually};
+use serde_json::Value;
+
+/// Starts a blockd that joins as `name` with the token, as on a real host, and gives it a drive.
+fn join(cluster: &Cluster, name: &str) -> Result<Process> {
+    let (dir, token) = (cluster.dir().join(name), cluster.ctl("cluster token")?);
+    std::fs::create_dir(&dir)?;
+    let config = format!(
+        "name = '{name}'\ntoken = '{}'\nstate_dir = 'state'\nnbd_socket = 'nbd.sock'\n\
+         admin_socket = 'admin.sock'\nmetad_file = '../metad.addrs'\n",
+        token.trim()
+    );
+    std::fs::write(dir.join("blockd.toml"), config)?;
+    let mut shell = cluster.program("sh");
+    shell.current_dir(&dir).args(["-c", "exec \"$0\" --config blockd.toml 2>log"]);
+    let blockd = shell.arg(cluster.host().bin_dir().join("blockd")).start()?;
+    let drive = cluster.drive_path(name);
+    std::fs::File::create(&drive)?.set_len(256 << 20)?;
+    let add =
+        format!("drive add {} --yes --socket {}", drive.display(), cluster.admin_socket(name).display());
+    eventually(60, || cluster.ctl(&format!("--dry-run {add}")))?;
+    cluster.ctl(&add)?;
+    Ok(blockd)
+}
+
+/// Fails if `text` contains the ID of one of the nodes that have another name.
+fn ensure_no_ids(text: &str) -> Result<()> {
+    let mut words = text.split(|c: char| !c.is_ascii_alphanumeric());
+    ensure!(!words.any(|word| ["n2", "n3"].contains(&word)), "a node is shown by its ID:\n{text}");
+    Ok(())
+}
+
+#[test]
+fn a_node_is_shown_only_under_its_name() -> Result<()> {
+    let cluster = Host::shared()?.cluster(1).start()?;
+    let (first, second) = (join(&cluster, "pve1")?, join(&cluster, "pve2")?);
+    eventually(60, || cluster.ctl("--dry-run volume create v --size 1MiB"))?;
+    cluster.ctl("volume create v --size 1MiB --near pve1")?;
+    let mut guest = cluster.start_load("pve1", "v", "v.log", "--depth 1")?;
+    guest.wait_for_writes(1)?;
+    cluster.refused("volume migrate v --cancel", "E1284")?;
+    cluster.ctl("volume migrate v --to pve2")?;
+    assert_eq!(cluster.show("v")?.string("migration/node")?, "pve2");
+    assert!(cluster.ctl("volume show v")?.contains("to pve2, permitted until"));
+    assert_eq!(cluster.json("volume list")?.string("volumes/0/attached")?, "pve1");
+    cluster.ctl("node drain pve2")?;
+    drop(second);
+    cluster.wait_until_degraded("v", "pve2")?;
+    for command in [
+        "cluster status",
+        "cluster orphans",
+        "events",
+        "job list",
+        "node list",
+        "node show pve1",
+        "node ok-to-stop pve1",
+        "node remove pve2 --yes",
+        "drive list",
+        "volume list",
+        "volume show v",
+        "volume verify v",
+        "volume delete v --yes",
+        "volume rename v w",
+    ] {
+        for format in ["table", "json"] {
+            let outcome = cluster.command(command).args(["--format", format]).outcome()?;
+            ensure_no_ids(&outcome.to_string())?;
+        }
+    }
+    guest.stop()?;
+    drop(first);
+    let log = std::fs::read_to_string(cluster.dir().join("pve1/log"))?;
+    assert!(log.contains("peer=pve2"), "{log}");
+    ensure_no_ids(&log)?;
+    cluster.destroy()
+}
+
+#[test]
+fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
+    let cluster = Host::shared()?.cluster(3).start()?;
+    cluster.create_volume("v", "1MiB")?;
+    for command in [
+        "snapshot create v@s",
+        "snapshot export v@s stream",
+        "policy create p --schedule yearly --keep-last 1",
+    ] {
+        cluster.ctl(command)?;
+    }
+    let (drive, spare) = (cluster.drive_path("n1"), cluster.path("spare"));
+    std::fs::File::create(&spare)?.set_len(256 << 20)?;
+    let add = |path: &std::path::Path| format!("drive add {} --node n1", path.display());
+    let refused = [
+        "cluster init",
+        "cluster join wrong --id 4 --address 127.0.0.1:1",
+        "cluster leave --id 9",
+        "cluster config set down_out=1s",
+        "cluster backup stream",
+        "cluster adopt b9",
+        "cluster discard b9",
+        "cluster recover-from-drives --cluster 11111111111111111111111111111111",
+        "node add n1",
+        "node drain nope",
+        "node remove n1",
+        "drive lost 1",
+        "job cancel j99",
+        &add(&drive),
+        &add(&cluster.path("missing")),
+        &add(&cluster.path("stream")),
+        &format!("{} --no-format", add(&spare)),
+        "volume create v --size 1M",
+        "volume create w --size 1000",
+        "volume clone v w --size 4K",
+        "volume delete nope",
+        "volume delete v",
+        "volume resize v --size 4K",
+        "volume flatten v",
+        "volume rename v v",
+        "volume rollback v@nope",
+        "volume restore v",
+        "volume purge v",
+        "volume migrate v --to nope",
+        "volume quota nope --snapshots 1",
+        "volume accept-loss v",
+        "snapshot create v@s",
+        "snapshot delete v@nope",
+        "snapshot rename v@s a/b",
+        "snapshot label v@s a/b=c",
+        "snapshot protect v@nope --until 1d",
+        "snapshot export v@s stream",
+        "snapshot import stream v",
+        "policy create p --schedule yearly --keep-last 1",
+        "policy attach p nope",
+        "policy detach p v",
+        "policy delete nope",
+        "dev up --nodes 4",
+    ];
+    for command in refused {
+        let dry = cluster.command("--format json --dry-run").words(command).outcome()?;
+        let real = cluster.command("--format json --yes").words(command).outcome()?;
+        let error: Value = serde_json::from_str(&dry.stderr).map_err(|_| anyhow::anyhow!("{dry}"))?;
+        assert!(real.stderr == dry.stderr && real.status == dry.status, "{dry}\n{real}");
+        assert_eq!(error["exit_code"].as_i64(), dry.status.code().map(i64::from));
+    }
+    let state = || -> Result<Vec<String>> {
+        let lists = ["volume list", "snapshot list", "node list", "drive list", "policy list", "job list"];
+        let counts = lists.iter().map(|list| Ok(cluster.ctl(list)?.lines().count().to_string()));
+        let members = cluster.json("cluster status")?.list("metad/members")?.len().to_string();
+        counts
+            .chain([Ok(members), cluster.ctl("cluster config get"), cluster.ctl("snapshot export v@s -")])
+            .collect()
+    };
+    let before = state()?;
+    for command in [
+        "cluster leave --id 3",
+        "cluster config set down_out=20s",
+        "cluster balance",
+        "cluster backup new",
+        "node add extra",
+        "node drain n1",
+        &add(&spare),
+        "volume create w --size 1M",
+        "volume clone v w",
+        "volume rollback v@s",
+        "volume resize v --size +1M",
+        "volume rename v w",
+        "volume delete v --with-snapshots",
+        "snapshot create v@a v@b",
+        "snapshot delete v@s",
+        "snapshot export v@s new",
+        "snapshot import stream w",
+        "policy delete p",
+        &format!("load {} --log new", cluster.uri("n1", "v")),
+    ] {
+        assert!(cluster.ctl(&format!("--dry-run {command}"))?.starts_with("Would "), "{command}");
+    }
+    assert_eq!(state()?, before);
+    assert!(!cluster.path("new").exists());
+    cluster.refused("--dry-run snapshot create v@a v@a", "E1008")?;
+
+    cluster.kill("m1 m3")?;
+    let error = cluster.refused("volume list", "E1984")?;
+    let reachable =
+        format!("cause: reachable: metad 2 at {}; unreachable: metad 1", address(&cluster, "m2")?);
+    error.mentions(&["1 of 3 reachable", &reachable, "refused"])?;
+    cluster.destroy()
+}
