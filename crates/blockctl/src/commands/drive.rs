@@ -128,14 +128,15 @@ impl Add {
             true => context.preview(&format!("add drive {path}")),
             false => context.confirm(&format!("format {path} and add it as a drive"), &path)?,
         };
-        if let Some(output) = preview {
-            return Ok(output);
-        }
+
         let mut blockd =
             BlockdAdminClient::new(admin::connect(context, self.node.as_deref(), &self.socket).await?);
         let force = self.force.unwrap_or_default();
         let request = v1::AddDriveRequest { path: path.clone(), format: !self.no_format, force };
-        let added = blockd.add_drive(request).await?.into_inner();
+        let request = api::dry_run::request(request, preview.as_ref().map(|_| 0));
+        let Some(added) = api::dry_run::outcome(blockd.add_drive(request).await)?.into_inner() else {
+            return Ok(preview.unwrap_or_default());
+        };
         let id = drive_id(added.drive);
         let text = format!("Added drive {id} at {path} ({})", format_size(added.capacity));
         Ok(Output::new(

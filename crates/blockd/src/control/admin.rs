@@ -152,6 +152,7 @@ impl BlockdAdmin for Admin {
         &self,
         request: Request<AddDriveRequest>,
     ) -> Result<Response<AddDriveResponse>, RpcStatus> {
+        let is_dry_run = request.metadata().contains_key(api::dry_run::HEADER);
         let request = request.into_inner();
         let path = PathBuf::from(&request.path);
         if !path.is_absolute() {
@@ -165,6 +166,12 @@ impl BlockdAdmin for Admin {
             preallocate: false,
             force: !request.force.is_empty(),
         });
+        if is_dry_run {
+            let member = self.member.clone();
+            let checked = tokio::task::spawn_blocking(move || mount::check(&member, &path, options.as_ref()));
+            checked.await.map_err(|e| RpcStatus::internal(e.to_string()))?.map_err(|e| refusal(&e))?;
+            return Err(api::dry_run::passed());
+        }
         let (member, state, force) = (self.member.clone(), self.member.state.clone(), request.force);
         let added = tokio::task::spawn_blocking(move || {
             let result = mount::add(&member, &path, options.as_ref(), &force);

@@ -124,6 +124,26 @@ impl Mounts {
     }
 }
 
+/// Makes the checks with which [`add`] begins, and writes nothing.
+///
+/// # Errors
+/// Fails if the drive cannot be claimed or formatted, or if it is to be kept and does not belong to this node.
+pub fn check(
+    member: &Member,
+    path: &Path,
+    options: Option<&format::FormatOptions>,
+) -> Result<(), MountError> {
+    // With `options`, `prepare` reports a missing path.
+    let _claim =
+        (path.exists() || options.is_none()).then(|| member.mounts.claims.claim(path)).transpose()?;
+    if let Some(options) = options {
+        return Ok(format::prepare(path, options).map(drop)?);
+    }
+    let drive = device::open(path, Access::ReadWrite, device::LOCK_WAIT)?;
+    let owned = format::drive_superblock(&drive)?.check_owner(member.cluster, member.node, drive.size);
+    owned.map_err(|source| MountError::Failed { path: path.into(), source })
+}
+
 /// Mounts a drive on an operator's request, and returns its id and its size in bytes.
 ///
 /// If `options` is given, the drive is formatted first and `force` is logged as the reason. Blocks for up to

@@ -104,11 +104,12 @@ pub struct Formatted {
     pub extents: u32,
 }
 
-/// Formats the drive at `path`, creating a file if the path does not exist.
+/// Opens the drive for formatting, creating a file if the path does not exist and `options` give a size. Returns
+/// the drive with its size in bytes and its future layout.
 ///
 /// # Errors
-/// Fails if the drive is in use, is too small, holds data without `force`, or cannot be written.
-pub fn format(path: &Path, options: &FormatOptions) -> Result<Formatted, FormatError> {
+/// Fails if the drive is in use, is too small, or holds data without `force`.
+pub(crate) fn prepare(path: &Path, options: &FormatOptions) -> Result<(File, u64, Layout), FormatError> {
     let failed = |source| FormatError::Io { path: path.into(), source };
     if !path.try_exists().map_err(failed)? {
         let size =
@@ -125,6 +126,16 @@ pub fn format(path: &Path, options: &FormatOptions) -> Result<Formatted, FormatE
     {
         return Err(FormatError::Occupied { path: path.into(), contents, tool: options.tool });
     }
+    Ok((file, size, layout))
+}
+
+/// Formats the drive at `path`, creating a file if the path does not exist.
+///
+/// # Errors
+/// Fails if the drive is in use, is too small, holds data without `force`, or cannot be written.
+pub fn format(path: &Path, options: &FormatOptions) -> Result<Formatted, FormatError> {
+    let failed = |source| FormatError::Io { path: path.into(), source };
+    let (file, size, layout) = prepare(path, options)?;
     let id = DriveId(daemon::random_u64().map_err(failed)?);
     let params =
         FormatParams { size, cluster: options.cluster, node: options.node, drive: id, journal: None };
