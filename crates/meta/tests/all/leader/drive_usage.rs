@@ -48,7 +48,7 @@ fn each_usage_threshold_is_reported_once() {
     );
     assert_eq!(used(&mut fleet, 96), check(Health::Err, "DRIVE_FULL"));
     assert_eq!(used(&mut fleet, 10), None);
-    let event_text = |suffix: &str| format!("Drive {} on node n2 {suffix}", drive(2));
+    let event_text = |suffix: &str| format!("Drive {} on node node-2 {suffix}", drive(2));
     let wanted = [
         event_text("is 80% full"),
         event_text("is 90% full"),

@@ -352,7 +352,7 @@ fn every_refusal_has_a_unique_code_a_message_a_cause_and_a_remedy() {
         "blockctl drive add PATH, drive drain 0000000000abcdef, then drive remove 0000000000abcdef"
     );
     assert_eq!(all[18].message(), "Volume x is attached on node n3 (epoch 41)");
-    assert_eq!(all[22].message(), "3 copies need 3 nodes with a usable drive; available: 2");
+    assert_eq!(all[22].message(), "The volume needs 3 nodes with a usable drive; available: 2");
 }
 
 #[test]

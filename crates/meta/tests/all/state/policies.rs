@@ -56,7 +56,7 @@ fn policies_are_created_attached_detached_and_deleted() {
     for (bad, why) in [
         (create("e", Retention::default()), "retention rule"),
         (create("e", keep_last(1001)), "1001"),
-        (create(&"e".repeat(48), keep_last(1)), "47 bytes"),
+        (create(&"e".repeat(113), keep_last(1)), "112 bytes"),
         (
             Op::PolicyCreate {
                 name: "e".into(),
