@@ -13,6 +13,8 @@ pub struct Bugs {
     pub take_error_as_unchanged: bool,
     /// Drops an unresponsive replica even if the session itself may be cut off.
     pub drop_without_evidence: bool,
+    /// Counts the time that a write spends in the network as the latency of the drive.
+    pub blame_drive_for_network: bool,
     /// Lets a resync target list its source before the source has acknowledged the older writes.
     pub list_early: bool,
     /// Completes flushes without waiting for a replica that is being promoted.

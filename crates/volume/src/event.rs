@@ -52,6 +52,17 @@ pub enum Event {
         /// The node at the other end.
         node: NodeId,
     },
+    /// A request has just reached a node after a long time in the link's queue and in the network. That time does
+    /// not count towards the timeouts of the node's drives.
+    LinkDelayed {
+        /// The node at the other end.
+        node: NodeId,
+        /// The time from the session's [`Effect::Send`] to the node's receipt.
+        delay: Span,
+    },
+    /// The links to all of [`Session::next_write_targets`](crate::Session::next_write_targets) have room, so that
+    /// write may be sent.
+    SendWrite,
     /// A message from a node, received on the newest connection to it.
     Reply {
         /// The sender.

@@ -33,7 +33,7 @@
 //! | --- | --- |
 //! | `session` | the event loop, and the steps that involve several parts |
 //! | `context`, `rpc`, `index` | the state that all parts borrow; outstanding requests; typed indexes |
-//! | `io` | the data path: requests, range lock, space credits, write window, reads, flushes |
+//! | `io` | the data path: requests, range lock, backlog, space credits, write window, reads, flushes |
 //! | `membership` | the replica sets of each chunk, peers, failure detection |
 //! | `recovery` | fencing and reconciliation at the start of a session; resync; repair of bad blocks |
 //! | `lifecycle` | creation and growth, snapshots, closing |

@@ -126,6 +126,11 @@ impl Rpc {
         self.drives.insert(token, call);
     }
 
+    /// Restarts the timeout of a call, if it is still outstanding.
+    pub fn restart_timeout(&mut self, now: Time, token: Token) {
+        self.drives.entry(token).and_modify(|call| call.since = now);
+    }
+
     /// Iterates over the outstanding requests to drives, oldest first.
     pub fn calls(&self) -> impl Iterator<Item = (Token, &Call)> {
         self.drives.iter().map(|(token, call)| (*token, call))

@@ -6,7 +6,9 @@ use crate::split_prefix;
 use meta::{Command, MetaState};
 use proto::Record;
 use proto::deframer::{Deframer, Message};
-use proto::frame::{PROTOCOL_VERSION, RawHeader, encode_hello, encode_reply, encode_request};
+use proto::frame::{
+    PROTOCOL_VERSION, RawHeader, encode_hello, encode_mark, encode_receipt, encode_reply, encode_request,
+};
 use zerocopy::{FromBytes, IntoBytes};
 
 /// The offset in a frame header at which the checksummed bytes start.
@@ -23,6 +25,8 @@ pub fn frames(data: &[u8]) {
             Message::Request(f) => encode_request(&mut encoded, f),
             Message::Reply(f) => encode_reply(&mut encoded, f),
             Message::Hello(h) => encode_hello(&mut encoded, h),
+            Message::Mark => encode_mark(&mut encoded),
+            Message::Receipt => encode_receipt(&mut encoded),
             // An unknown refusal reason does not round-trip.
             Message::Refuse(_) => continue,
         }

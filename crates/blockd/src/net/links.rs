@@ -14,8 +14,8 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
-/// Maximum unsent bytes per link. A peer that falls this far behind is considered hung, and its link is
-/// closed.
+/// Maximum unsent bytes per link, beyond which the link is closed. Flow control keeps a busy link far below this,
+/// so only a faulty peer that sends requests without reading the replies can reach it.
 const UNSENT_MAX: usize = 256 << 20;
 /// The bit that marks the id of an incoming link.
 const INCOMING_BIT: u64 = 1 << 63;

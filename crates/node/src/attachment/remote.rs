@@ -204,7 +204,7 @@ impl Remote {
         let scope = Scope { branch: self.info.branch, epoch, ..Scope::default() };
         for (purpose, request) in self.unsent_requests(requests) {
             let token = cx.metad.next_peer_token();
-            if !cx.links.request(now, self.holder, &RequestFrame { token, scope, request }) {
+            if !cx.links.request(now, self.holder, RequestFrame { token, scope, request }) {
                 self.on_unavailable(now);
                 break;
             }

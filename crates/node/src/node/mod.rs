@@ -212,6 +212,7 @@ impl Node {
     /// Ends an event loop iteration: submits the stores' journal batches, then sends each link's output.
     fn end_iteration(&mut self, now: Time) {
         self.run_tasks(now);
+        self.serve_held_reads(now);
         self.drives.submit_batches(&mut self.outbox);
         // This comes before the deadline is computed, because a store with an open batch is always due.
         self.run_tasks(now);
@@ -277,8 +278,23 @@ impl Node {
         panic!("the sessions and stores of this node are exchanging messages in an infinite loop");
     }
 
-    /// Passes an event to a session and handles its effects. Effects after `Closed` are dropped with the session.
+    /// Passes an event to a session, and then lets it send the writes that the links have room for.
     fn run_session(&mut self, now: Time, id: AttachmentId, instance: Instance, event: volume::Event) {
+        self.step_session(now, id, instance, event);
+        while self.may_send_write(id, instance) {
+            self.step_session(now, id, instance, volume::Event::SendWrite);
+        }
+    }
+
+    /// Returns whether a write waits in the session, and the links to all its replicas accept it.
+    fn may_send_write(&mut self, id: AttachmentId, instance: Instance) -> bool {
+        let Some((session, ..)) = self.attachments.running_session(id, instance) else { return false };
+        let accepts = |node| self.links.accepts_write(node, session.branch());
+        session.next_write_targets().is_some_and(|mut nodes| nodes.all(accepts))
+    }
+
+    /// Passes an event to a session and handles its effects. Effects after `Closed` are dropped with the session.
+    fn step_session(&mut self, now: Time, id: AttachmentId, instance: Instance, event: volume::Event) {
         let Some((session, epoch, _)) = self.attachments.running_session(id, instance) else { return };
         session.handle(now, &self.leases.for_session(epoch), event);
         while let Some((session, _, source)) = self.attachments.running_session(id, instance)
@@ -323,7 +339,7 @@ impl Node {
         if node == self.params.node {
             self.serve(now, source, node, frame);
         } else {
-            self.links.request(now, node, &frame);
+            self.links.request(now, node, frame);
         }
     }
 }

@@ -6,7 +6,7 @@ use crate::outbox::Task;
 use crate::peer::{ClosedLink, Endpoint, Incoming, NotGranted};
 use crate::token;
 use proto::message::{Reply, ReplyFrame};
-use proto::{BranchId, DriveId, Epoch, NodeId, Refusal, Time};
+use proto::{BranchId, DriveId, Epoch, NodeId, Refusal, Span, Time};
 
 impl Node {
     /// Processes bytes received on a link. They may end in the middle of a frame. The caller must then drain
@@ -23,6 +23,8 @@ impl Node {
             match incoming {
                 Incoming::Request { source, peer, frame } => self.serve(now, source, peer, frame),
                 Incoming::Reply { peer, frame } => self.on_reply(now, peer, frame),
+                Incoming::Receipt { peer, delay } => self.on_receipt(now, link, peer, delay),
+                Incoming::Handled => {}
                 Incoming::Hello => self.answer_handshakes(now),
                 Incoming::Connected(handshake) => {
                     self.leases.on_outgoing_link_up(now, handshake.peer);
@@ -44,6 +46,19 @@ impl Node {
             self.run_tasks(now);
         }
         self.finish_input(now);
+    }
+
+    /// Fills the window of an outgoing link again.
+    fn on_receipt(&mut self, now: Time, link: LinkId, node: NodeId, delay: Option<Span>) {
+        if let Some(delay) = delay {
+            self.attachments.broadcast(&mut self.outbox, &volume::Event::LinkDelayed { node, delay });
+        }
+        // Each session queues its next write before the queue advances further. If the queue emptied first, the
+        // first session to run would take all the remaining room.
+        while let Some(branch) = self.links.send_queued_request(now, link) {
+            self.attachments.send_to_branch(&mut self.outbox, branch, volume::Event::Wake);
+            self.run_tasks(now);
+        }
     }
 
     /// Answers the pending incoming handshakes, unless they should still wait for drives to be mounted.
@@ -102,12 +117,15 @@ impl Node {
                 | Reply::FlushDone { .. }
                 | Reply::Flushed
                 | Reply::Busy
+                | Reply::Queued
         );
         match frame.reply {
             Reply::Leased { refused, unknown } => {
                 self.on_lease_reply(now, node, frame.token, &NotGranted { refused, unknown });
             }
             Reply::Revoke { branches } => self.on_leases_revoked(node, branches),
+            // Only sessions and snapshot readers time their reads out.
+            Reply::Queued if frame.token >= token::RESYNC_BASE => {}
             // Replies that name a drive come from a store, which also uses tokens of its own.
             _ if frame.token >= token::NODE_BASE => {
                 if frame.drive == DriveId(0) {

@@ -76,6 +76,14 @@ impl Node {
         }
     }
 
+    /// Serves the reads that their links have held back and now have room for.
+    pub(super) fn serve_held_reads(&mut self, now: Time) {
+        while let Some((source, node, frame)) = self.links.release_read(now) {
+            self.serve(now, source, node, frame);
+            self.run_tasks(now);
+        }
+    }
+
     fn submit_to_store(&mut self, now: Time, source: Source, frame: RequestFrame) {
         match self.drives.admit(&frame) {
             Ok(drive) => {
@@ -147,7 +155,7 @@ impl Node {
         let me = self.params.node;
         match output {
             ResyncOutput::Source { node, frame } if node != me => {
-                if !self.links.request(now, node, &frame) {
+                if !self.links.request(now, node, frame) {
                     self.resyncs.on_source_lost(node);
                 }
             }

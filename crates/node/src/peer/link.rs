@@ -4,14 +4,22 @@
 //! is buffered until the end of the event loop iteration, so that consecutive write acknowledgements can
 //! share a frame. Choosing between two connections to the same peer is left to `Links`.
 //!
-//! Invariant: frames are sent in the order in which they were queued. Batching never reorders
-//! acknowledgements relative to other replies.
+//! Writes and read data are sent only while the link's `Window` has room, and wait in a queue otherwise.
+//!
+//! # Invariants
+//!
+//! - Requests are sent in order, except that lease requests and pings overtake the queue.
+//! - Replies are sent in order, except that all others overtake queued read data. Batching never reorders
+//!   acknowledgements relative to other replies.
 
+use super::read_queue::ReadQueue;
+use super::request_queue::RequestQueue;
+use super::window::Window;
 use crate::event::LinkId;
 use proto::deframer::Deframer;
 use proto::frame;
 use proto::handshake::Negotiated;
-use proto::message::{Ack, Reply, ReplyFrame, RequestFrame};
+use proto::message::{Ack, Reply, ReplyFrame, Request, RequestFrame};
 use proto::{BranchId, ConnectionNumber, DriveId, NodeId, Span, Time};
 use store::Source;
 
@@ -52,6 +60,11 @@ pub(super) struct Link {
     pub last_sent: Time,
     /// When the first request was queued since bytes were last received. Starts the response timeout.
     pub awaiting_since: Option<Time>,
+    window: Window,
+    /// Used on outgoing links.
+    requests: RequestQueue,
+    /// Used on incoming links.
+    pub reads: ReadQueue,
     out: Vec<u8>,
     acks: Vec<Ack>,
     /// The drive that sent the batched `acks`.
@@ -70,6 +83,9 @@ impl Link {
             last_received: now,
             last_sent: now,
             awaiting_since: None,
+            window: Window::new(),
+            requests: RequestQueue::default(),
+            reads: ReadQueue::default(),
             out: Vec::new(),
             acks: Vec::new(),
             acks_drive: DriveId(0),
@@ -94,26 +110,95 @@ impl Link {
     pub fn has_output(&self) -> bool {
         !self.out.is_empty() || !self.acks.is_empty()
     }
-    /// Returns the output buffer, for encoding handshake frames.
+    /// Returns the output buffer, for encoding handshake frames and receipts.
     pub fn output_buffer(&mut self) -> &mut Vec<u8> {
         &mut self.out
     }
-    pub fn request(&mut self, now: Time, frame: &RequestFrame) {
-        frame::encode_request(&mut self.out, frame);
+
+    /// Returns whether the link takes a share of the node's window.
+    pub fn is_busy(&self) -> bool {
+        self.window.awaits_receipt()
+    }
+
+    /// Returns whether the session of `branch` may start another write.
+    pub fn accepts_write(&self, branch: BranchId) -> bool {
+        self.requests.accepts_write(branch)
+    }
+
+    /// Sends or queues a request. Here and below, `share` is the link's share of the node's window in bytes.
+    pub fn request(&mut self, now: Time, share: usize, frame: RequestFrame) {
+        let must_wait = match frame.request {
+            Request::Lease { .. } | Request::LeaseReturn { .. } | Request::Ping => false,
+            Request::Write { .. } | Request::Repair { .. } if !self.window.has_room(share) => true,
+            _ => !self.requests.is_empty(),
+        };
+        if must_wait {
+            self.requests.push(now, frame);
+        } else {
+            self.send_request(now, share, now, &frame);
+        }
+    }
+
+    /// Sends the oldest queued request if the window has room, and returns its branch.
+    pub fn send_queued_request(&mut self, now: Time, share: usize) -> Option<BranchId> {
+        let (queued_at, frame) = self.window.has_room(share).then(|| self.requests.pop())??;
+        self.send_request(now, share, queued_at, &frame);
+        Some(frame.scope.branch)
+    }
+
+    fn send_request(&mut self, now: Time, share: usize, queued_at: Time, frame: &RequestFrame) {
+        self.encode(now, share, queued_at, |out| frame::encode_request(out, frame));
         self.last_sent = now;
         self.awaiting_since = self.awaiting_since.or(Some(now));
     }
-    /// Queues a reply. Consecutive acknowledgements from one drive are merged into a single frame.
-    pub fn reply(&mut self, frame: ReplyFrame) {
+    /// Sends or queues a reply. Consecutive acknowledgements from one drive are merged into a single frame.
+    pub fn reply(&mut self, now: Time, share: usize, frame: ReplyFrame) {
+        if matches!(frame.reply, Reply::ReadDone { .. } | Reply::Refused { .. }) {
+            self.reads.finish(now, frame.token);
+        }
+        let is_data = matches!(frame.reply, Reply::ReadDone { .. });
         if let Reply::Acks(acks) = frame.reply {
             if frame.drive != self.acks_drive {
                 self.flush_acks();
                 self.acks_drive = frame.drive;
             }
             self.acks.extend(acks);
+        } else if is_data && (self.reads.has_replies() || !self.window.has_room(share)) {
+            self.reads.push_reply(now, frame);
         } else {
-            self.flush_acks();
-            frame::encode_reply(&mut self.out, &frame);
+            self.send_reply(now, share, &frame);
+        }
+    }
+
+    fn send_reply(&mut self, now: Time, share: usize, frame: &ReplyFrame) {
+        self.flush_acks();
+        self.encode(now, share, now, |out| frame::encode_reply(out, frame));
+    }
+
+    /// Appends a frame to the output and charges it to the window.
+    fn encode(&mut self, now: Time, share: usize, queued_at: Time, encode: impl FnOnce(&mut Vec<u8>)) {
+        let start = self.out.len();
+        encode(&mut self.out);
+        if self.window.on_sent(now, share, queued_at, self.out.len() - start) {
+            frame::encode_mark(&mut self.out);
+        }
+    }
+
+    /// Handles a receipt, and sends the read data that then fits. Returns the link's delay if it is long.
+    pub fn on_receipt(&mut self, now: Time, share: usize) -> Option<Span> {
+        let delay = self.window.on_receipt(now, share);
+        while self.window.has_room(share)
+            && let Some(frame) = self.reads.pop_reply()
+        {
+            self.send_reply(now, share, &frame);
+        }
+        delay
+    }
+
+    /// Notifies the peer of its reads that are waiting, if that is due.
+    pub fn notify_waiting_reads(&mut self, now: Time, share: usize) {
+        if self.reads.notify_at() <= now {
+            self.reads.notify(now).iter().for_each(|frame| self.send_reply(now, share, frame));
         }
     }
     /// Encodes the batched acknowledgements, keeping the vector's allocation for the next batch.
@@ -146,7 +231,9 @@ impl Link {
 mod tests {
     use super::*;
     use proto::deframer::Message;
-    use proto::{ChunkIndex, Epoch, Version};
+    use proto::frame::{Header, Kind};
+    use proto::record::Checksum;
+    use proto::{ChunkIndex, Epoch, PageBuf, Version};
 
     fn ack(drive: u64, seq: u64) -> ReplyFrame {
         let ack = Ack {
@@ -155,8 +242,35 @@ mod tests {
             version: Version::new(Epoch(1), seq),
             chunk: ChunkIndex(0),
             new_extents: 0,
+            service_micros: 0,
         };
         ReplyFrame { token: 0, branch: BranchId(1), drive: DriveId(drive), reply: Reply::Acks(vec![ack]) }
+    }
+
+    /// Returns the kinds of the frames that the link has sent since the last call.
+    fn sent_kinds(link: &mut Link) -> Vec<Kind> {
+        let (bytes, mut kinds) = (link.take_output(Vec::new()), vec![]);
+        let mut rest = &bytes[..];
+        while let Some((header, tail)) = rest.split_first_chunk() {
+            let header = Header::read(header, Some(frame::PROTOCOL_VERSION)).unwrap();
+            kinds.push(header.kind);
+            rest = &tail[header.body_len + header.payload_len..];
+        }
+        kinds
+    }
+
+    #[test]
+    fn acks_overtake_read_data_that_waits_for_the_window() {
+        let (now, share) = (Time::ZERO, 1 << 20);
+        let mut link = Link::new(LinkId(1), Role::Acceptor, Phase::AwaitingHello, now);
+        let (checksums, payload) = (vec![Checksum::default(); 256], PageBuf::zeroed(256).freeze());
+        let data = ReplyFrame { reply: Reply::ReadDone { runs: vec![], checksums, payload }, ..ack(5, 0) };
+        for frame in [data.clone(), data.clone(), data, ack(5, 1)] {
+            link.reply(now, share, frame);
+        }
+        assert_eq!(sent_kinds(&mut link), [Kind::ReadDone, Kind::Mark, Kind::Acks]);
+        link.on_receipt(now, share);
+        assert_eq!(sent_kinds(&mut link), [Kind::ReadDone, Kind::Mark]);
     }
 
     #[test]
@@ -165,7 +279,7 @@ mod tests {
         let begun = Reply::FlushBegun { drive: DriveId(5), flush: 1 };
         let begun = ReplyFrame { token: 0, branch: BranchId(0), drive: DriveId(5), reply: begun };
         for frame in [ack(5, 1), ack(5, 2), begun, ack(5, 3), ack(6, 4)] {
-            link.reply(frame);
+            link.reply(Time::ZERO, usize::MAX, frame);
         }
         let bytes = link.take_output(Vec::new());
         assert!(!link.has_output());

@@ -2,8 +2,8 @@
 //!
 //! Every peer in metad's node table is dialled, and redialled with a backoff of 50 ms to 1 s. Sessions and
 //! resyncs therefore find a connection ready, and heartbeats can tell metad which peers are reachable. This
-//! module assigns connection numbers, but never interprets requests or replies. The handshake is specified in
-//! `docs/internals/protocol.md`.
+//! module assigns connection numbers, and divides the node's send window among the busy links. The handshake and
+//! flow control are specified in `docs/internals/protocol.md`.
 //!
 //! # Invariants
 //!
@@ -12,6 +12,7 @@
 //! - Once a link has been removed, any further input that the I/O layer reports for it is ignored.
 
 use super::link::{Link, Phase, Role};
+use super::window;
 use crate::bugs::SeededBugs;
 use crate::event::{Effect, LinkId};
 use proto::control::NodeSummary;
@@ -68,6 +69,11 @@ pub(crate) enum Incoming {
     Request { source: Source, peer: NodeId, frame: RequestFrame },
     /// A reply on an outgoing link.
     Reply { peer: NodeId, frame: ReplyFrame },
+    /// A receipt on an outgoing link. The caller must call `send_queued_request`. `delay` is set if the link's
+    /// requests take long to arrive.
+    Receipt { peer: NodeId, delay: Option<Span> },
+    /// The link has dealt with the message, or holds it until `release_read` returns it.
+    Handled,
     /// A valid `Hello` on an incoming link, which is now a pending handshake.
     Hello,
     /// An outgoing link has come up.
@@ -92,6 +98,8 @@ pub(crate) struct Links {
     spare: Vec<Vec<u8>>,
     /// Links with output to send at the end of this event loop iteration.
     dirty: Vec<LinkId>,
+    /// The number of links that share the node's window.
+    busy: usize,
 }
 
 impl Links {
@@ -105,6 +113,7 @@ impl Links {
             next_connection: 1,
             spare: Vec::new(),
             dirty: Vec::new(),
+            busy: 0,
         }
     }
     #[cfg(feature = "bugs")]
@@ -164,7 +173,25 @@ impl Links {
         Some(match (message, link.role) {
             (Message::Request(frame), Role::Acceptor) if was_up => {
                 let (source, peer) = link.source.zip(node).expect("an admitted link has a source and a peer");
-                Incoming::Request { source, peer, frame }
+                match frame.request {
+                    Request::Read { .. } if link.reads.is_flooded() => failed(node, Refusal::Invalid, true),
+                    Request::Read { .. } => link
+                        .reads
+                        .admit(now, frame)
+                        .map_or(Incoming::Handled, |frame| Incoming::Request { source, peer, frame }),
+                    _ => Incoming::Request { source, peer, frame },
+                }
+            }
+            (Message::Mark, _) if was_up => {
+                self.update(id, |link, _| frame::encode_receipt(link.output_buffer()));
+                Incoming::Handled
+            }
+            (Message::Receipt, role) if was_up => {
+                let delay = self.update(id, |link, share| link.on_receipt(now, share)).flatten();
+                match role {
+                    Role::Dialler { to, .. } => Incoming::Receipt { peer: to, delay },
+                    Role::Acceptor => Incoming::Handled,
+                }
             }
             (Message::Reply(frame), Role::Dialler { to, .. }) if was_up => {
                 Incoming::Reply { peer: to, frame }
@@ -222,26 +249,43 @@ impl Links {
     }
 
     /// Queues a request to `node`. Returns `false`, and drops the request, if there is no established link.
-    pub fn request(&mut self, now: Time, node: NodeId, frame: &RequestFrame) -> bool {
-        let Some(link) = self.outgoing_to(node) else { return false };
-        let was_idle = !link.has_output();
-        link.request(now, frame);
-        let id = link.id;
-        self.mark_dirty(id, was_idle);
+    pub fn request(&mut self, now: Time, node: NodeId, frame: RequestFrame) -> bool {
+        let Some(id) = self.outgoing_to(node).map(|link| link.id) else { return false };
+        self.update(id, |link, share| link.request(now, share, frame));
         true
+    }
+
+    /// Returns whether the session of `branch` may start another write to `node`. A node without a link does not
+    /// hold writes back.
+    pub fn accepts_write(&self, node: NodeId, branch: BranchId) -> bool {
+        let link = self.peers.get(&node).and_then(|peer| self.links.get(&peer.dialled?));
+        link.is_none_or(|link| link.accepts_write(branch))
+    }
+
+    /// Sends the oldest request that waits for the link's window, if there is room now. Returns its branch.
+    pub fn send_queued_request(&mut self, now: Time, id: LinkId) -> Option<BranchId> {
+        self.update(id, |link, share| link.send_queued_request(now, share))?
+    }
+
+    /// Takes a read that was held back and may be served now, with its source and its sender.
+    pub fn release_read(&mut self, now: Time) -> Option<(Source, NodeId, RequestFrame)> {
+        self.links.values_mut().find_map(|link| Some((link.source?, link.peer()?, link.reads.release(now)?)))
     }
     /// Queues a reply, or drops it if the link has closed.
     pub fn reply(&mut self, now: Time, id: LinkId, frame: ReplyFrame) {
-        let Some(link) = self.links.get_mut(&id) else { return };
-        let was_idle = !link.has_output();
-        link.reply(frame);
-        link.last_sent = now;
-        self.mark_dirty(id, was_idle);
+        self.update(id, |link, share| link.reply(now, share, frame));
     }
-    fn mark_dirty(&mut self, id: LinkId, was_idle: bool) {
-        if was_idle {
+
+    /// Calls `action` with a link and its share of the node's window, and then updates `dirty` and `busy`.
+    fn update<T>(&mut self, id: LinkId, action: impl FnOnce(&mut Link, usize) -> T) -> Option<T> {
+        let link = self.links.get_mut(&id)?;
+        let (had_output, others_busy) = (link.has_output(), self.busy - usize::from(link.is_busy()));
+        let result = action(link, window::share(others_busy + 1));
+        self.busy = others_busy + usize::from(link.is_busy());
+        if link.has_output() && !had_output {
             self.dirty.push(id);
         }
+        Some(result)
     }
     /// Keeps a sent buffer for reuse, unless it is very large or enough are kept already.
     pub fn recycle(&mut self, mut buffer: Vec<u8>) {
@@ -279,14 +323,14 @@ impl Links {
         let mut ids = self.all();
         let needs_ping = |link: &Link, after: Span| link.ping_at(after) <= now;
         let ping_due = self.links.values().any(|link| needs_ping(link, PING_INTERVAL));
-        for id in ids.iter().filter(|_| ping_due) {
-            let link = self.links.get_mut(id).expect("the id was taken from the map");
-            if needs_ping(link, PING_COALESCE_AFTER) {
-                let was_idle = !link.has_output();
-                let ping = RequestFrame { token: 0, scope: Scope::default(), request: Request::Ping };
-                link.request(now, &ping);
-                self.mark_dirty(*id, was_idle);
-            }
+        for &id in &ids {
+            self.update(id, |link, share| {
+                link.notify_waiting_reads(now, share);
+                if ping_due && needs_ping(link, PING_COALESCE_AFTER) {
+                    let ping = RequestFrame { token: 0, scope: Scope::default(), request: Request::Ping };
+                    link.request(now, share, ping);
+                }
+            });
         }
         ids.retain(|id| Links::deadline(&self.links[id]) <= now);
         ids
@@ -308,10 +352,13 @@ impl Links {
     fn undialled(&self) -> impl Iterator<Item = (&NodeId, &Peer)> {
         self.peers.iter().filter(|(_, peer)| peer.listed && peer.dialled.is_none())
     }
-    /// Returns the time of the next dial, ping or timeout.
+    /// Returns the time of the next dial, ping, notification or timeout.
     pub fn next_wake(&self) -> Time {
         let dials = self.undialled().map(|(_, peer)| peer.dial_at);
-        let links = self.links.values().map(|link| link.ping_at(PING_INTERVAL).min(Links::deadline(link)));
+        let links = self
+            .links
+            .values()
+            .map(|link| link.ping_at(PING_INTERVAL).min(link.reads.notify_at()).min(Links::deadline(link)));
         dials.chain(links).min().unwrap_or(Time::NEVER)
     }
 
@@ -429,6 +476,7 @@ impl Links {
     /// up.
     pub fn on_closed(&mut self, now: Time, id: LinkId) -> Option<ClosedLink> {
         let link = self.links.remove(&id)?;
+        self.busy -= usize::from(link.is_busy());
         let node = link.peer()?;
         let was_up = link.is_up();
         let peer = self.peer(node);

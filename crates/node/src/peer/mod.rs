@@ -1,9 +1,12 @@
-//! Communication with other nodes: connections, reply addresses and read leases.
+//! Communication with other nodes: connections, flow control, reply addresses and read leases.
 
 mod endpoints;
 mod lease;
 mod link;
 mod links;
+mod read_queue;
+mod request_queue;
+mod window;
 
 pub(crate) use endpoints::{Endpoint, Endpoints};
 pub(crate) use lease::{Fence, Leases, NotGranted};

@@ -5,6 +5,7 @@
 #![expect(clippy::unwrap_used, reason = "a panic is how a test helper reports failure")]
 
 mod attachments;
+mod busy_network;
 mod clones;
 mod corruption;
 mod drives;

@@ -34,6 +34,10 @@ pub enum Message {
     Hello(Box<Hello>),
     /// The peer refused the handshake or is ending the connection.
     Refuse(Refusal),
+    /// The peer asks for a [`Message::Receipt`] (`docs/internals/protocol.md#flow-control`).
+    Mark,
+    /// The peer has received everything up to the oldest mark that had no receipt.
+    Receipt,
     /// A request from a node that runs sessions.
     Request(RequestFrame),
     /// A reply from a node that stores replicas.
@@ -179,6 +183,8 @@ fn decode(cluster: ClusterId, header: &Header, body: &[u8], payload: Payload) ->
             // A newer peer may send a code that this version does not know. It is still a refusal.
             Message::Refuse(Refusal::from_code(u16::from_le_bytes(*code)).unwrap_or(Refusal::WrongVersion))
         }
+        Kind::Mark => Message::Mark,
+        Kind::Receipt => Message::Receipt,
         k if k.is_reply() => Message::Reply(ReplyFrame {
             token: header.token,
             branch: header.scope.branch,
@@ -388,6 +394,7 @@ fn reply(cluster: ClusterId, header: &Header, body: &[u8], payload: Payload) -> 
             Reply::FlushDone { drive, flush }
         }
         Kind::Busy => Reply::Busy,
+        Kind::Queued => Reply::Queued,
         Kind::Flushed => Reply::Flushed,
         Kind::FenceReport => {
             let report: FenceReport = decode_body(header, body)?;

@@ -68,7 +68,7 @@ pub enum FrameError {
 
 macro_rules! kinds {
     ($($name:ident = $code:literal;)*) => {
-        /// The type of a frame. Apart from the two handshake kinds, each corresponds to a variant of
+        /// The type of a frame. Apart from the handshake and flow control kinds, each corresponds to a variant of
         /// [`Request`] or [`Reply`].
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         #[repr(u16)]
@@ -88,6 +88,8 @@ macro_rules! kinds {
 kinds! {
     // Handshake. `Refuse` rejects or ends the whole connection, whereas `Refused` rejects one request.
     Hello = 1; Refuse = 2;
+    // Flow control, in both directions.
+    Mark = 3; Receipt = 4;
     // Requests, mostly from a session (the only writer of a volume) to a replica. See `Request`.
     Write = 16; Flush = 17; Watermarks = 18; Configure = 19; Fence = 20; Create = 21;
     ResyncBegin = 22; ResyncFetch = 23; ResyncEnd = 24; ClearDoubt = 25; Read = 26; Manifest = 27;
@@ -98,7 +100,7 @@ kinds! {
     Acks = 64; Refused = 65; FlushBegun = 66; FlushDone = 67; Flushed = 68; FenceReport = 69; Done = 70;
     ResyncProgress = 71; ResyncFetched = 72; ResyncFailed = 73; ReadDone = 74; ManifestPage = 75; DigestDone = 76;
     CreditGranted = 77; MapDone = 78; Verified = 79; Leased = 80; Revoke = 81; DriveState = 82;
-    AbsenceDone = 83; UsageDone = 84; BadBlocks = 85; Busy = 86;
+    AbsenceDone = 83; UsageDone = 84; BadBlocks = 85; Busy = 86; Queued = 87;
 }
 impl Kind {
     /// Returns whether the frame belongs to the handshake, which all protocol versions understand.
@@ -123,7 +125,9 @@ impl Kind {
             // Later versions may append fields.
             Kind::Refuse => 1024,
             Kind::Repair => RECORD_BYTES + size_of::<RawVersion>(),
-            Kind::Flush
+            Kind::Mark
+            | Kind::Receipt
+            | Kind::Flush
             | Kind::Watermarks
             | Kind::ClearDoubt
             | Kind::Ping
@@ -131,6 +135,7 @@ impl Kind {
             | Kind::HandOverWhenIdle
             | Kind::Flushed
             | Kind::Busy
+            | Kind::Queued
             | Kind::Done
             | Kind::Usage => 0,
             _ => FRAME_BODY_MAX,
@@ -220,7 +225,7 @@ pub struct RawAck {
     epoch: U32,
     chunk: U32,
     extents: U32,
-    reserved: U32,
+    service_micros: U32,
 }
 const _: () = assert!(size_of::<RawAck>() == 32);
 impl RawAck {
@@ -231,7 +236,7 @@ impl RawAck {
             epoch: a.version.epoch.0.into(),
             chunk: a.chunk.0.into(),
             extents: a.new_extents.into(),
-            reserved: U32::ZERO,
+            service_micros: a.service_micros.into(),
         }
     }
     pub(crate) fn get(self, drive: DriveId) -> Ack {
@@ -241,6 +246,7 @@ impl RawAck {
             version: Version::new(Epoch(self.epoch.get()), self.seq.get()),
             chunk: ChunkIndex(self.chunk.get()),
             new_extents: self.extents.get(),
+            service_micros: self.service_micros.get(),
         }
     }
 }
@@ -454,6 +460,16 @@ pub fn encode_refuse(out: &mut Vec<u8>, refusal: Refusal) {
     builder.end(Kind::Refuse);
 }
 
+/// Appends a frame that asks the peer for a receipt.
+pub fn encode_mark(out: &mut Vec<u8>) {
+    FrameBuilder::new(out, 0, Scope::default()).end(Kind::Mark);
+}
+
+/// Appends the response to a mark.
+pub fn encode_receipt(out: &mut Vec<u8>) {
+    FrameBuilder::new(out, 0, Scope::default()).end(Kind::Receipt);
+}
+
 /// Appends a request frame to `out`.
 ///
 /// # Panics
@@ -542,6 +558,7 @@ pub fn encode_reply(out: &mut Vec<u8>, frame: &ReplyFrame) {
         Reply::FlushBegun { drive, flush } => builder.postcard(Kind::FlushBegun, (drive, flush)),
         Reply::FlushDone { drive, flush } => builder.postcard(Kind::FlushDone, (drive, flush)),
         Reply::Busy => builder.end(Kind::Busy),
+        Reply::Queued => builder.end(Kind::Queued),
         Reply::Flushed => builder.end(Kind::Flushed),
         Reply::FenceReport(report) => builder.postcard(Kind::FenceReport, report),
         Reply::Done => builder.end(Kind::Done),

@@ -2,7 +2,7 @@
 //!
 //! A connection is *directed*. The node that runs sessions connects and sends [`Request`]s, and the node that
 //! stores replicas sends [`Reply`]s. Frames on one connection stay in order, and the replica side processes
-//! them in that order.
+//! them in that order, except that it may delay a read.
 //!
 //! The [`frame`](crate::frame) module encodes these types, and `docs/internals/protocol.md` specifies the
 //! encoding. Most are encoded by position, so fields and variants must never be reordered.
@@ -323,6 +323,9 @@ pub struct Ack {
     pub chunk: ChunkIndex,
     /// The number of extents that the write allocated. The session subtracts it from its credit.
     pub new_extents: u32,
+    /// The time from the store's admission of the write to its completion, in microseconds. It includes no network
+    /// delay.
+    pub service_micros: u32,
 }
 
 /// The state of a block in a view.
@@ -588,6 +591,9 @@ pub enum Reply {
     /// The resync source is also serving guests, so the target should pause between rounds. It precedes the
     /// reply to a resync read and has the same token.
     Busy,
+    /// The read with this token waits behind other reads on this connection, and its drive is not at fault. The
+    /// requester restarts the read's timeout. The message is repeated while the read waits.
+    Queued,
 }
 
 /// A request with its frame header.

@@ -149,7 +149,8 @@ impl Store {
                 .filter(|newest| newest.is_some() && !newest.is_marker());
         }
         let budget = if has_credit { Budget::Credit } else { Budget::without_credit(cx.disk(), replica) };
-        let completion = Completion::Ack { extents: u32::from(existing.is_none() && has_credit) };
+        let completion =
+            Completion::Ack { extents: u32::from(existing.is_none() && has_credit), admitted_at: cx.now };
         if record.range.count == BLOCKS_PER_EXTENT {
             // An overwrite can fall back to the journal, so it takes a second extent only from spare space.
             let budget = if existing.is_some() { Budget::Spare } else { budget };
@@ -215,7 +216,8 @@ impl Store {
             chains.filter_map(|(extent, _)| cx.disk().find(replica, extent, generation)).collect();
         zeroed.iter().for_each(|physical| cx.intake.add_pending_write(*physical));
         let op = cx.data_op(source, RawRecord::from_record(record), None, replica, PhysicalExtent::NONE);
-        cx.queue_data(Op { completion: Completion::Ack { extents: 0 }, zeroed: Some(zeroed), ..op });
+        let completion = Completion::Ack { extents: 0, admitted_at: cx.now };
+        cx.queue_data(Op { completion, zeroed: Some(zeroed), ..op });
         Ok(())
     }
 

@@ -199,9 +199,17 @@ impl Store {
             let ExtentKey { branch, chunk, .. } = entry::key_of(&op.raw);
             match op.completion {
                 Completion::None => {}
-                Completion::Ack { extents } => {
-                    let ack =
-                        Ack { branch, drive, version: version_of(&op.raw), chunk, new_extents: extents };
+                Completion::Ack { extents, admitted_at } => {
+                    let service_micros =
+                        u32::try_from(self.cx.now.since(admitted_at).0 / 1000).unwrap_or(u32::MAX);
+                    let ack = Ack {
+                        branch,
+                        drive,
+                        version: version_of(&op.raw),
+                        chunk,
+                        new_extents: extents,
+                        service_micros,
+                    };
                     match acks.iter_mut().find(|(source, _)| *source == op.source) {
                         Some((_, list)) => list.push(ack),
                         None => acks.push((op.source, vec![ack])),

@@ -8,7 +8,7 @@ use crate::ids::{PhysicalExtent, ReplicaIndex};
 use crate::write::intake::LockId;
 use proto::control::StoredReplica;
 use proto::record::{KIND_WRITE, KIND_ZERO, RawRecord};
-use proto::{BranchId, Generation, Payload, Version};
+use proto::{BranchId, Generation, Payload, Time, Version};
 
 /// An operation between admission and application.
 pub(crate) struct Op {
@@ -55,6 +55,8 @@ pub(crate) enum Completion {
     Ack {
         /// The number of extents charged to the session's credits.
         extents: u32,
+        /// When the write was admitted. The acknowledgement reports the time since then.
+        admitted_at: Time,
     },
     /// Report the repair and respond with `Done`.
     Repaired {

@@ -258,6 +258,10 @@ impl Chain {
 
     pub fn node_replied(&mut self, now: Time, token: Token, reply: Reply) {
         self.now = self.now.max(now);
+        if matches!(reply, Reply::Queued) {
+            self.pending.entry(token).and_modify(|pending| pending.since = now);
+            return;
+        }
         let Some(InFlight { segment, location, .. }) = self.pending.remove(&token) else { return };
         let (wants_data, range) = (self.searches[segment.search].want == Want::Data, segment.range);
         match reply {

@@ -4,12 +4,14 @@
 //!
 //! 1. [`requests`] accepts it and has [`split`] divide it into [operations](op).
 //! 2. [`range_lock`] makes each operation wait for earlier ones that overlap it.
-//! 3. [`credits`] makes sure that every drive has space for it.
-//! 4. [`window`] gives it a version, sends it to all replicas and collects their acknowledgements.
-//! 5. [`flush`] makes it durable, if the guest requests that.
+//! 3. [`backlog`] holds it until the links to its replicas have room.
+//! 4. [`credits`] makes sure that every drive has space for it.
+//! 5. [`window`] gives it a version, sends it to all replicas and collects their acknowledgements.
+//! 6. [`flush`] makes it durable, if the guest requests that.
 //!
 //! [`reads`] fetches blocks from one replica, and [`verify`] compares all replicas.
 
+pub(crate) mod backlog;
 pub(crate) mod credits;
 pub(crate) mod flush;
 pub(crate) mod op;

@@ -7,7 +7,9 @@
 //! all others.
 //!
 //! The detector owns the timeouts and latency statistics, and is the only part that marks a drive as overdue.
-//! Time during which the session's own process was suspended is never held against a drive.
+//! Time during which the session's own process was suspended is never held against a drive. Neither is a
+//! busy network: slowness is judged by the service times that the replicas measure themselves, and timeouts are
+//! extended by the delay of the link.
 
 use super::Change;
 use super::chunk::{Chunk, Replica};
@@ -20,13 +22,14 @@ use crate::rpc::{Call, Purpose, Token};
 use proto::control::ChangeCause;
 use proto::limits::{LEASE_EXPIRY_WAIT, RECONNECT_GRACE, RESPONSE_TIMEOUT};
 use proto::message::Request;
-use proto::{ChunkIndex, DriveId, MemberState, Span, Time};
+use proto::{ChunkIndex, DriveId, MemberState, NodeId, Span, Time};
+use std::collections::VecDeque;
 
 /// How long a node may be disconnected during recovery, when connections are still being established.
 const RECOVERY_GRACE: Span = Span::secs(1);
 /// The timeout for verifying a range and for beginning a resync.
 const LONG_TIMEOUT: Span = Span::secs(10);
-/// A drive is slow if its mean write latency exceeds that of the fastest drive by this factor, and also
+/// A drive is slow if its mean service time exceeds that of the fastest drive by this factor, and also
 /// exceeds `SLOW_LATENCY`.
 const SLOW_FACTOR: u64 = 20;
 const SLOW_LATENCY: Span = Span::millis(20);
@@ -46,7 +49,7 @@ const MAX_SILENT_CONNECTIONS: u8 = 2;
 
 #[derive(Clone, Debug, Default)]
 struct DriveHealth {
-    /// The total latency, in nanoseconds, and the number of acknowledgements in the current sampling
+    /// The total service time, in nanoseconds, and the number of acknowledgements in the current sampling
     /// interval.
     latency: u64,
     samples: u32,
@@ -76,6 +79,8 @@ pub(crate) struct Timeouts {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FailureDetector {
     drives: Table<DriveIx, DriveHealth>,
+    /// The recent long delays of the link to each node, with the times at which they ended.
+    link_delays: Table<NodeIx, VecDeque<(Time, Span)>>,
     /// When the session last resumed after its process or machine was suspended.
     resumed_at: Time,
     sampled_at: Time,
@@ -94,6 +99,21 @@ impl FailureDetector {
         self.resumed_at = now;
     }
 
+    /// Records that a request has just reached the node after `delay`.
+    pub fn link_delayed(&mut self, cx: &mut Context, node: NodeId, delay: Span) {
+        let delays = &mut self.link_delays[cx.peers.add_node(cx.now, node)];
+        delays.retain(|&(ended, _)| cx.now.since(ended) <= RESPONSE_TIMEOUT);
+        delays.push_back((cx.now, delay));
+    }
+
+    /// How long the drive has had a request that was sent at `sent_at`, assuming the link's longest recent delay.
+    fn time_at_drive(&self, cx: &Context, drive: DriveIx, sent_at: Time) -> Span {
+        let delays = self.link_delays[cx.peers[drive].node].iter();
+        let recent = delays.filter(|&&(ended, _)| cx.now.since(ended) <= RESPONSE_TIMEOUT);
+        cx.now.since(sent_at + recent.map(|&(_, delay)| delay).max().unwrap_or_default())
+    }
+
+    /// Records the time that the drive's store reports to have taken for a write.
     pub fn record_latency(&mut self, drive: DriveIx, latency: Span) {
         self.drives[drive].latency += latency.0;
         self.drives[drive].samples += 1;
@@ -155,8 +175,8 @@ impl FailureDetector {
                 Purpose::Copy(_) | Purpose::Ping => continue,
                 _ => RESPONSE_TIMEOUT,
             };
-            if cx.now.since(call.since.max(cx.peers.node_of(call.drive).since).max(self.resumed_at)) <= limit
-            {
+            let sent_at = call.since.max(cx.peers.node_of(call.drive).since).max(self.resumed_at);
+            if self.time_at_drive(cx, call.drive, sent_at) <= limit {
                 continue;
             }
             match call.purpose {
@@ -186,7 +206,8 @@ impl FailureDetector {
             let chunk = &cx.members[write.chunk()];
             for &Replica { slot, drive, .. } in chunk.replicas(write.sent - write.acked - write.refused) {
                 // A write that was sent again on a new connection gets a new timeout.
-                if seq > self.drives[drive].timed_out_seq && !timed_out(cx.peers.node_of(drive).since) {
+                let waited = self.time_at_drive(cx, drive, write.sent_at.max(cx.peers.node_of(drive).since));
+                if seq > self.drives[drive].timed_out_seq && waited <= RESPONSE_TIMEOUT {
                     continue;
                 }
                 if chunk.in_sync.contains(slot) {
@@ -200,7 +221,7 @@ impl FailureDetector {
         attempts
     }
 
-    /// Compares the drives' write latencies, once a second.
+    /// Compares the drives' service times, once a second.
     pub fn find_slow_drives(&mut self, cx: &Context, window: &WriteWindow) {
         if cx.now.since(self.sampled_at) < Span::secs(1) {
             return;
@@ -211,23 +232,25 @@ impl FailureDetector {
         };
         let means = || self.drives.keys().filter_map(|drive| mean(drive, &self.drives[drive]));
         let (fastest, measured) = (means().min().unwrap_or(0).max(1), means().count());
-        let has_old_write = |drive| {
-            let mut old =
-                window.iter().take_while(|(_, w)| cx.now.since(w.sent_at) > SLOW_LATENCY_FEW_SAMPLES);
-            old.any(|(_, w)| cx.members[w.chunk()].replicas(w.sent - w.acked).any(|r| r.drive == drive))
-        };
         for drive in self.drives.keys() {
-            let health = &mut self.drives[drive];
+            let health = &self.drives[drive];
             let threshold =
                 if health.samples >= MIN_SAMPLES { SLOW_LATENCY } else { SLOW_LATENCY_FEW_SAMPLES };
             let slow = match mean(drive, health) {
                 Some(mean) => measured >= 2 && mean > threshold.0 && mean / SLOW_FACTOR > fastest,
                 // Without samples, a slow drive stays slow as long as a write is waiting for it.
-                None => health.slow_since.is_some() && has_old_write(drive),
+                None => health.slow_since.is_some() && self.has_old_write(cx, window, drive),
             };
+            let health = &mut self.drives[drive];
             health.slow_since = slow.then(|| health.slow_since.unwrap_or(cx.now));
             (health.latency, health.samples) = (0, 0);
         }
+    }
+
+    fn has_old_write(&self, cx: &Context, window: &WriteWindow, drive: DriveIx) -> bool {
+        let is_old = |sent_at| self.time_at_drive(cx, drive, sent_at) > SLOW_LATENCY_FEW_SAMPLES;
+        let mut old = window.iter().take_while(|(_, write)| is_old(write.sent_at));
+        old.any(|(_, w)| cx.members[w.chunk()].replicas(w.sent - w.acked).any(|r| r.drive == drive))
     }
 
     /// Begins the holdoff of a drive that is dropped for slowness. The session cannot observe when the drive

@@ -21,6 +21,7 @@ mod writes;
 use crate::clone::parents::Parents;
 use crate::context::{Context, Phase, TICK};
 use crate::event::{CloseReason, Effect, Event, Leases};
+use crate::io::backlog::Backlog;
 use crate::io::credits::Credits;
 use crate::io::flush::Flusher;
 use crate::io::reads::Reads;
@@ -47,11 +48,13 @@ const SUSPENDED: Span = Span::millis(500);
 /// The single writer of a branch, for one epoch.
 ///
 /// Pass each event to [`handle`](Self::handle), then drain the effects with [`poll`](Self::poll), and deliver
-/// [`Event::Wake`] at [`next_wake`](Self::next_wake).
+/// [`Event::Wake`] at [`next_wake`](Self::next_wake). After each event, also check whether a write waits for
+/// [`Event::SendWrite`].
 #[derive(Clone, Debug)]
 pub struct Session {
     cx: Context,
     requests: Requests,
+    backlog: Backlog,
     window: WriteWindow,
     reads: Reads,
     credits: Credits,
@@ -81,6 +84,7 @@ impl Session {
         let mut cx = Context::new(attached, cluster, local_node, now);
         let mut session = Session {
             requests: Requests::default(),
+            backlog: Backlog::default(),
             window: WriteWindow::new(cx.epoch),
             reads: Reads::default(),
             credits: Credits::default(),
@@ -137,17 +141,16 @@ impl Session {
         }
         // Connections often break together, and all of that must be known before a replica is suspected.
         // The tick then runs on the `Wake` that follows.
-        let may_tick = !matches!(event, Event::Disconnected { .. });
+        let may_tick = !matches!(event, Event::Disconnected { .. } | Event::SendWrite);
         match event {
             Event::Guest(request) => self.requests.accept(cx, request, self.window.last_done()),
-            Event::Cancel { tickets } => {
-                self.requests.cancel(cx, &tickets);
-                self.unpark();
-            }
+            Event::Cancel { tickets } => self.cancel(&tickets),
+            Event::SendWrite => self.backlog.pop().into_iter().for_each(|id| self.send_op_now(id)),
             Event::Connected { node, connection, process, drives } => {
                 self.connected(node, connection, process, &drives)
             }
             Event::Disconnected { node } => self.disconnected(node),
+            Event::LinkDelayed { node, delay } => self.detector.link_delayed(cx, node, delay),
             Event::Reply { node, frame } => self.node_replied(node, frame),
             Event::Meta { token, response } => self.metad_responded(Token(token), response),
             Event::ChunksChanged { chunks } => {
@@ -176,6 +179,13 @@ impl Session {
     /// Returns the next effect. Effects must be carried out in this order.
     pub fn poll(&mut self) -> Option<Effect> {
         self.cx.poll()
+    }
+
+    /// The nodes that the oldest unsent write goes to, or `None` if no write waits. The caller must deliver
+    /// [`Event::SendWrite`] as soon as its links to these nodes have room.
+    pub fn next_write_targets(&self) -> Option<impl Iterator<Item = NodeId>> {
+        let chunk = &self.cx.members[self.requests[self.backlog.first()?].piece.chunk];
+        Some(chunk.replicas(chunk.fanout).map(|replica| replica.location.node))
     }
 
     /// The time at which the session needs [`Event::Wake`], or `Time::NEVER` if no timer is running.

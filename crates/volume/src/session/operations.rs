@@ -2,7 +2,7 @@
 //!
 //! | operation | stages after the range lock |
 //! | --- | --- |
-//! | write, zero | read the edge blocks if unaligned, wait out a seal's pause, reserve space, send |
+//! | write, zero | read the edge blocks if unaligned, wait for the links and for a seal's pause, reserve space, send |
 //! | read | fetch, wait for overlapping writes and for the leases |
 //! | map | query one replica, then the parents, then wait like a read |
 //! | verify | compare all in-sync replicas |
@@ -26,13 +26,23 @@ use crate::request::GuestError;
 use crate::rpc::Purpose;
 use proto::control::JobAssignment;
 use proto::message::{BlockState, Request, Run, View};
-use proto::{BlockRange, ChunkIndex, CommitIndex, PageBuf};
+use proto::{BlockRange, ChunkIndex, CommitIndex, PageBuf, Ticket};
+use std::collections::BTreeSet;
 
 impl Session {
     fn submit(&mut self, id: OpId) {
         if let Err(error) = self.requests.submit(&mut self.cx, id) {
             self.end_op(id, Err(error));
         }
+    }
+
+    /// Drops the parts of these requests that have not been sent.
+    pub(super) fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
+        self.requests.cancel(&mut self.cx, tickets);
+        for id in self.backlog.take_cancelled(&self.requests) {
+            self.end_op(id, Err(GuestError::Cancelled));
+        }
+        self.unpark();
     }
 
     /// Submits the parked writes again, after the membership has changed or some of them were cancelled.
@@ -69,8 +79,16 @@ impl Session {
         }
     }
 
-    /// Sends a write, unless it must wait for a seal or for space. It then comes through here again.
+    /// Sends a write once the links have room for it. Zeroes have no payload, and do not wait for that.
     pub(super) fn send_op(&mut self, id: OpId) {
+        match self.requests[id].kind {
+            OpKind::Write(_) => self.backlog.push(id),
+            _ => self.send_op_now(id),
+        }
+    }
+
+    /// Sends a write, unless it must wait for a seal or for space. It then comes through `send_op` again.
+    pub(super) fn send_op_now(&mut self, id: OpId) {
         let op = &mut self.requests[id];
         if op.owner == Owner::Shrink && self.jobs.is_cancelling() {
             return self.end_op(id, Err(GuestError::Cancelled));

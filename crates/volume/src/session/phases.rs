@@ -145,6 +145,7 @@ impl Session {
         }
         self.requests.fail_all(&mut self.cx);
         self.reads = Default::default();
+        self.backlog.clear();
         self.credits.clear();
         self.parents.iter_mut().for_each(|parents| *parents = Default::default());
         self.seal.clear();

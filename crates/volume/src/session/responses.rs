@@ -58,6 +58,7 @@ impl Session {
             // The message concerns an unknown drive, or leases, which the node manages.
             Reply::FlushBegun { .. } | Reply::FlushDone { .. } | Reply::DriveState { .. } => {}
             Reply::BadBlocks { .. } | Reply::Revoke { .. } | Reply::Leased { .. } => {}
+            Reply::Queued => cx.rpc.restart_timeout(now, token),
             Reply::ResyncProgress { number, bytes_left, bytes_moved, .. } => {
                 self.resync.progress(now, number, bytes_left, bytes_moved)
             }

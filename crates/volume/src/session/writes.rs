@@ -9,23 +9,25 @@ use crate::io::window::{Refused, Settled};
 use crate::recovery::resync::Step;
 use crate::request::GuestError;
 use proto::message::Ack;
-use proto::{ChunkIndex, Refusal, Version};
+use proto::{ChunkIndex, Refusal, Span, Version};
 
 impl Session {
     pub(super) fn write_acknowledged(&mut self, ack: &Ack) {
         let drive = self.cx.peers.find_drive(ack.drive);
         let Some(drive) = drive.filter(|_| ack.branch == self.cx.branch) else { return };
-        let Some((chunk, slot)) = self.window.awaited(&self.cx, drive, ack.version) else { return };
+        let Some((_, slot)) = self.window.awaited(&self.cx, drive, ack.version) else { return };
         let seq = ack.version.seq;
         let write = self.window.acknowledge(seq, slot);
-        // A zero write may have been sent to a resync target long after the other replicas.
-        let target = self.resync.attempt(chunk).filter(|attempt| attempt.target == slot);
-        let sent_at = target.map_or(write.sent_at, |attempt| write.sent_at.max(attempt.ready_at));
+        let latency = if self.cx.bugs.has(|b| b.blame_drive_for_network) {
+            self.cx.now.since(write.sent_at)
+        } else {
+            Span::micros(ack.service_micros.into())
+        };
         let credit_unused = write.credited.contains(slot) && ack.new_extents == 0;
         if !write.refused.is_empty() && !self.resolve_refusals(seq) {
             return;
         }
-        self.detector.record_latency(drive, self.cx.now.since(sent_at));
+        self.detector.record_latency(drive, latency);
         if credit_unused {
             self.credits.refund(drive);
         }

@@ -651,6 +651,7 @@ fn a_slow_replica_is_dropped_and_returns_after_a_holdoff() {
     let start = world.now;
     let (mut value, mut next) = (1, None);
     // Write at queue depth 1. Node 3 acknowledges each write after 140 ms.
+    world.drive_of(3).service_micros = 140_000;
     let mut since = start;
     while state(&world, 0, 3) == Some(InSync) {
         assert!(world.now.since(start) < Span::secs(5), "the slow replica was not dropped");

@@ -34,6 +34,9 @@ fn random_writes_at_depth_32() {
             host.session.handle(now, &host.leases, Event::Guest(GuestRequest { ticket: Ticket(begun), op }));
         }
         loop {
+            while host.session.next_write_targets().is_some() {
+                host.session.handle(now, &host.leases, Event::SendWrite);
+            }
             while let Some(e) = host.session.poll() {
                 match e {
                     Effect::Send { node, frame } => {
@@ -44,6 +47,7 @@ fn random_writes_at_depth_32() {
                                 version: record.version,
                                 chunk: record.chunk,
                                 new_extents: 0,
+                                service_micros: 0,
                             };
                             acks[node.0 as usize - 1].push(ack);
                         } else if let Request::Credit { wanted, .. } = frame.request {

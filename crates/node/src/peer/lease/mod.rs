@@ -145,7 +145,7 @@ impl Leases {
         for node in self.holder.due(now) {
             let token = metad.next_peer_token();
             let request = Request::Lease { epochs: self.holder.start_request(now, node, token) };
-            links.request(now, node, &RequestFrame { token, scope: Scope::default(), request });
+            links.request(now, node, RequestFrame { token, scope: Scope::default(), request });
         }
     }
 
@@ -175,7 +175,7 @@ impl Leases {
     /// Notifies `node` that its leases on `branches` are no longer in use. If the message is lost, they expire.
     pub fn send_return(now: Time, links: &mut Links, node: NodeId, branches: Vec<BranchId>) {
         let request = Request::LeaseReturn { branches };
-        links.request(now, node, &RequestFrame { token: 0, scope: Scope::default(), request });
+        links.request(now, node, RequestFrame { token: 0, scope: Scope::default(), request });
     }
 
     /// Returns the leases that a session with the given epoch may rely on.

@@ -56,6 +56,10 @@ pub struct Host {
     failed_drives: BTreeSet<u32>,
     /// The kernel's sequence number for the host's disks.
     pub disk_sequence: u64,
+    /// Added to the latency of every operation that the host's drives start.
+    pub extra_drive_latency: Span,
+    /// When the host's network interface will have sent everything in its queue.
+    sent_by: Time,
 }
 
 /// The nodes, their environment, and a record of the effects that tests examine.
@@ -76,6 +80,8 @@ pub struct Cluster {
     pub metad_delay: Span,
     /// The (sender, receiver) pairs between which the network drops everything.
     pub partitions: BTreeSet<(NodeId, NodeId)>,
+    /// The bytes per second that each host can send, if that is limited.
+    pub bandwidth: Option<u64>,
     pub seen: Observations,
 }
 
@@ -95,6 +101,10 @@ pub struct Observations {
     pub updates: Vec<WatchUpdate>,
     /// The number of event loop iterations of all nodes.
     pub iterations: u64,
+    /// The bytes that all nodes have sent.
+    pub bytes_sent: u64,
+    /// The most bytes that have been queued at one network interface.
+    pub longest_send_queue: u64,
 }
 
 pub fn drive_of(node: u32) -> DriveId {
@@ -129,6 +139,7 @@ impl Cluster {
             drive_delay: Span(0),
             metad_delay: METAD_LATENCY,
             partitions: BTreeSet::new(),
+            bandwidth: None,
             seen: Observations::default(),
         };
         for number in 1..=nodes {
@@ -352,7 +363,8 @@ impl Cluster {
                 let latency =
                     if matches!(op, IoOp::Flush) { Span(DRIVE_LATENCY.0 * 5) } else { DRIVE_LATENCY };
                 self.host(id.0).medium(handle).submit(io, op);
-                self.schedule(latency, id, Input::Io(handle, io));
+                let extra = self.host(id.0).extra_drive_latency;
+                self.schedule(Span(latency.0 + extra.0), id, Input::Io(handle, io));
             }
             Effect::Dial { link, to, address } => self.dial(id, link, to, &address),
             Effect::Send { link, bytes } => self.send(id, link, &bytes),
@@ -410,9 +422,22 @@ impl Cluster {
         if !self.partitions.contains(&(from, to)) {
             // Split the data, because a socket does not preserve frame boundaries.
             let (first, second) = bytes.split_at(bytes.len() / 3);
-            self.schedule(NETWORK_LATENCY, to, Input::Bytes(link, first.to_vec()));
-            self.schedule(NETWORK_LATENCY, to, Input::Bytes(link, second.to_vec()));
+            for piece in [first, second].into_iter().flat_map(|part| part.chunks(64 << 10)) {
+                let queued = self.enqueue(from, piece.len() as u64);
+                self.schedule(Span(queued.0 + NETWORK_LATENCY.0), to, Input::Bytes(link, piece.to_vec()));
+            }
         }
+    }
+
+    /// Queues bytes at a host's network interface, and returns the time until they have left it.
+    fn enqueue(&mut self, from: NodeId, bytes: u64) -> Span {
+        self.seen.bytes_sent += bytes;
+        let Some(rate) = self.bandwidth else { return Span(0) };
+        let (now, second, host) = (self.now, Span::secs(1).0, self.host(from.0));
+        host.sent_by = host.sent_by.max(now) + Span(bytes * second / rate);
+        let queued = host.sent_by.since(now);
+        self.seen.longest_send_queue = self.seen.longest_send_queue.max(queued.0 * rate / second);
+        queued
     }
 
     // Guests.

@@ -271,13 +271,14 @@ fn reply_of() -> impl Strategy<Value = Reply> {
         version,
     });
     prop_oneof![
-        prop::collection::vec((any::<u64>(), version(), any::<[u32; 2]>()), 0..20).prop_map(|acks| {
-            let ack = |(b, version, [chunk, new_extents]): (u64, Version, [u32; 2])| Ack {
+        prop::collection::vec((any::<u64>(), version(), any::<[u32; 3]>()), 0..20).prop_map(|acks| {
+            let ack = |(b, version, [chunk, new_extents, service_micros]): (u64, Version, [u32; 3])| Ack {
                 branch: BranchId(b),
                 drive: DriveId(6),
                 version,
                 chunk: ChunkIndex(chunk),
                 new_extents,
+                service_micros,
             };
             Reply::Acks(acks.into_iter().map(ack).collect())
         }),
@@ -286,6 +287,7 @@ fn reply_of() -> impl Strategy<Value = Reply> {
         n.prop_map(|flush| Reply::FlushDone { drive: DriveId(2), flush }),
         Just(Reply::Flushed),
         Just(Reply::Busy),
+        Just(Reply::Queued),
         report().prop_map(Reply::FenceReport),
         Just(Reply::Done),
         any::<[u64; 4]>().prop_map(|[number, bytes_done, bytes_left, bytes_moved]| Reply::ResyncProgress {
@@ -332,6 +334,7 @@ fn message() -> impl Strategy<Value = Message> {
             ReplyFrame { token, branch: BranchId(branch), drive: DriveId(6), reply }
         )),
         refusal_of().prop_map(Message::Refuse),
+        prop_oneof![Just(Message::Mark), Just(Message::Receipt)],
     ]
 }
 
@@ -339,6 +342,8 @@ fn encode(out: &mut Vec<u8>, m: &Message) {
     match m {
         Message::Hello(h) => encode_hello(out, h),
         Message::Refuse(r) => encode_refuse(out, *r),
+        Message::Mark => crate::frame::encode_mark(out),
+        Message::Receipt => crate::frame::encode_receipt(out),
         Message::Request(f) => encode_request(out, f),
         Message::Reply(f) => encode_reply(out, f),
     }

@@ -284,6 +284,10 @@ impl World {
             return;
         }
         host.session.handle(self.now, &host.leases, e);
+        // The model's links always have room.
+        while host.session.next_write_targets().is_some() {
+            host.session.handle(self.now, &host.leases, Event::SendWrite);
+        }
         self.drain(host_id);
     }
 

@@ -90,6 +90,8 @@ pub struct Drive {
     pub flush_wanted: Vec<(u64, u64, u64)>,
     /// Makes the drive start a flush without a request.
     pub self_flush: bool,
+    /// The service time that the drive reports in its acknowledgements.
+    pub service_micros: u32,
     /// Makes the drive grant no credits.
     pub full: bool,
     /// The number of space probes still to refuse with `SpacePending`. No credits are granted until it is
@@ -418,7 +420,14 @@ impl Drive {
         if let Some(resync) = self.attempts.get_mut(&record.chunk.0) {
             resync.written.extend(record.range.first..record.range.end());
         }
-        let ack = Ack { branch: BRANCH, drive, version: record.version, chunk: record.chunk, new_extents: 0 };
+        let ack = Ack {
+            branch: BRANCH,
+            drive,
+            version: record.version,
+            chunk: record.chunk,
+            new_extents: 0,
+            service_micros: self.service_micros,
+        };
         vec![ReplyFrame { token: 0, branch: BranchId(0), drive, reply: Reply::Acks(vec![ack]) }]
     }
 

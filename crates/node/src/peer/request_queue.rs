@@ -1,0 +1,53 @@
+//! The requests that wait for the window of an outgoing link.
+//!
+//! Requests leave in the order in which they arrived. A session starts no further write while an extent's worth of
+//! its requests waits here. Busy sessions therefore take turns, and their remaining writes wait in the sessions,
+//! where no timeout runs. Only retransmissions and reconciliation exceed that amount.
+
+use proto::limits::{EXTENT, FRAME_HEADER};
+use proto::message::{Request, RequestFrame};
+use proto::{BranchId, Map, Time};
+use std::collections::VecDeque;
+
+#[derive(Default)]
+pub(super) struct RequestQueue {
+    /// Each request with the time of its arrival.
+    frames: VecDeque<(Time, RequestFrame)>,
+    /// The queued bytes of each branch that has any.
+    bytes: Map<BranchId, usize>,
+}
+
+/// Returns the approximate size of the encoded frame in bytes.
+fn size_of_frame(frame: &RequestFrame) -> usize {
+    match &frame.request {
+        Request::Write { payload, .. } | Request::Repair { payload, .. } => FRAME_HEADER + payload.len(),
+        _ => FRAME_HEADER,
+    }
+}
+
+impl RequestQueue {
+    pub fn is_empty(&self) -> bool {
+        self.frames.is_empty()
+    }
+
+    /// Returns whether the session of `branch` may start another write.
+    pub fn accepts_write(&self, branch: BranchId) -> bool {
+        self.bytes.get(&branch).is_none_or(|&bytes| bytes < EXTENT)
+    }
+
+    pub fn push(&mut self, now: Time, frame: RequestFrame) {
+        *self.bytes.entry(frame.scope.branch).or_default() += size_of_frame(&frame);
+        self.frames.push_back((now, frame));
+    }
+
+    /// Takes the oldest request, with the time of its arrival.
+    pub fn pop(&mut self) -> Option<(Time, RequestFrame)> {
+        let (queued_at, frame) = self.frames.pop_front()?;
+        let bytes = self.bytes.get_mut(&frame.scope.branch).expect("the request was counted");
+        *bytes -= size_of_frame(&frame);
+        if *bytes == 0 {
+            self.bytes.remove(&frame.scope.branch);
+        }
+        Some((queued_at, frame))
+    }
+}

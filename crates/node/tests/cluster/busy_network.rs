@@ -1,0 +1,266 @@
+//! Guests that are faster than the network: they are slowed down fairly, and only real faults cost a replica.
+
+use super::*;
+use proto::control::ChangeCause;
+use proto::{DriveId, Payload, Ticket, Time};
+use volume::GuestData;
+
+const MIB: u32 = 1 << 20;
+/// 100 Mbit/s, in bytes per second.
+const BANDWIDTH: u64 = 12_500_000;
+
+/// A guest that keeps `depth` requests in flight.
+struct Guest {
+    node: u32,
+    export: u64,
+    /// The data of each write, or `None` if the guest reads the first `len` bytes again and again.
+    data: Option<Payload>,
+    len: u32,
+    depth: u32,
+    /// The ticket and start of the request in each slot. A slot writes its own range.
+    in_flight: Vec<Option<(Ticket, Time)>>,
+    bytes: u64,
+    longest: Span,
+}
+
+impl Guest {
+    fn reader(node: u32, export: u64, len: u32, depth: u32) -> Guest {
+        let in_flight = vec![None; depth as usize];
+        Guest { node, export, data: None, len, depth, in_flight, bytes: 0, longest: Span(0) }
+    }
+
+    /// Returns a guest on node 1.
+    fn writer(export: u64, len: u32, depth: u32) -> Guest {
+        let data = Some(Payload::copy_of(&vec![7; len as usize]));
+        Guest { data, ..Guest::reader(1, export, len, depth) }
+    }
+
+    /// Collects the completed requests, and replaces them if `refill` is set.
+    fn step(&mut self, cluster: &mut Cluster, refill: bool) {
+        let len = self.len;
+        for (number, slot) in (0..self.depth).zip(&mut self.in_flight) {
+            if let Some((ticket, started)) = *slot
+                && let Some((at, result)) = cluster.seen.completions.remove(&(ExportId(self.export), ticket))
+            {
+                assert!(result.is_ok(), "{result:?}; {}", cluster.diagnostics());
+                (*slot, self.longest) = (None, self.longest.max(at.since(started)));
+                self.bytes += u64::from(len);
+            }
+            if slot.is_none() && refill {
+                let op =
+                    self.data.clone().map_or(GuestOp::Read { offset: 0, len }, |payload| GuestOp::Write {
+                        offset: (number * len).into(),
+                        len,
+                        data: GuestData { payload },
+                        fua: false,
+                    });
+                *slot = Some((cluster.submit(self.node, self.export, op), cluster.now));
+            }
+        }
+    }
+}
+
+/// Runs the guests until `done` holds or `limit` has passed. Returns whether it holds.
+fn run_until(
+    cluster: &mut Cluster,
+    guests: &mut [Guest],
+    limit: Span,
+    done: impl Fn(&Cluster) -> bool,
+) -> bool {
+    let end = cluster.now + limit;
+    while cluster.now < end && !done(cluster) {
+        guests.iter_mut().for_each(|guest| guest.step(cluster, true));
+        cluster.run(Span::millis(5));
+    }
+    done(cluster)
+}
+
+fn run(cluster: &mut Cluster, guests: &mut [Guest], duration: Span) {
+    run_until(cluster, guests, duration, |_| false);
+}
+
+/// Waits until all requests of the guests have completed.
+fn drain(cluster: &mut Cluster, guests: &mut [Guest]) {
+    let end = cluster.now + Span::secs(20);
+    while guests.iter().flat_map(|guest| &guest.in_flight).any(Option::is_some) {
+        assert!(cluster.now < end, "requests do not complete; {}", cluster.diagnostics());
+        cluster.run(Span::millis(5));
+        guests.iter_mut().for_each(|guest| guest.step(cluster, false));
+    }
+}
+
+/// Creates the volume `v<i>` on each of the `placements`, and opens it as export `i` on node 1.
+fn with_volumes(nodes: u32, placements: &[[u32; 3]]) -> (Cluster, Vec<BranchId>) {
+    let mut cluster = Cluster::new(nodes);
+    cluster.run(Span::millis(300));
+    let create = |(export, placement): (u64, &[u32; 3])| {
+        let branch = cluster.metad.create(&format!("v{export}"), 16 << 20, placement);
+        wait_created(&mut cluster, branch, placement[0]);
+        cluster.open(1, export, &format!("v{export}"));
+        branch
+    };
+    let branches = (0..).zip(placements).map(create).collect();
+    cluster.bandwidth = Some(BANDWIDTH);
+    cluster.seen.notices.clear();
+    (cluster, branches)
+}
+
+/// Returns `count` guests with 4 MiB of writes in flight each.
+fn writers(count: u64) -> Vec<Guest> {
+    (0..count).map(|export| Guest::writer(export, MIB / 4, 16)).collect()
+}
+
+/// Returns the drive and the cause of each drop that a session has proposed.
+fn drops(cluster: &Cluster) -> Vec<(DriveId, ChangeCause)> {
+    let drop = |(.., notice): &(_, _, Notice)| match notice {
+        Notice::Volume { notice: volume::Notice::Dropping { drive, cause, .. }, .. } => {
+            Some((*drive, *cause))
+        }
+        _ => None,
+    };
+    cluster.seen.notices.iter().filter_map(drop).collect()
+}
+
+#[track_caller]
+fn assert_unharmed(cluster: &Cluster) {
+    assert_eq!(drops(cluster), []);
+    assert_eq!(cluster.count_notices(|notice| matches!(notice, Notice::LinkDown { .. })), 0);
+    // Heartbeats to metad and lease requests wait behind this much at most.
+    let queued = cluster.seen.longest_send_queue;
+    assert!(queued < 8 << 20, "{queued} bytes were queued at a network interface");
+}
+
+#[track_caller]
+fn assert_fair(guests: &[Guest]) {
+    let bytes: Vec<u64> = guests.iter().map(|guest| guest.bytes).collect();
+    assert!(bytes.iter().min().unwrap() * 3 >= bytes.iter().max().unwrap() * 2, "{bytes:?}");
+}
+
+#[test]
+fn writers_fill_the_link_and_share_it_whatever_their_depth_and_peers() {
+    let (mut cluster, branches) = with_volumes(5, &[[1, 2, 3], [1, 4, 5]].repeat(3));
+    let mut guests = writers(4);
+    guests.extend([Guest::writer(4, MIB / 4, 48), Guest::writer(5, 16 << 10, 64)]);
+    let seconds = 6;
+    let leased = |cluster: &Cluster| cluster.node(1).lease_until(drive_of(2), branches[0]) > cluster.now;
+    assert!(!run_until(&mut cluster, &mut guests, Span::secs(seconds), |c| !leased(c)), "a lease has lapsed");
+    assert_unharmed(&cluster);
+    assert_fair(&guests);
+    let sent = 2 * guests.iter().map(|guest| guest.bytes).sum::<u64>();
+    assert!(sent * 10 >= BANDWIDTH * seconds * 9, "only {sent} bytes were sent");
+}
+
+#[test]
+fn one_writer_keeps_its_remote_replicas() {
+    let (mut cluster, _) = with_volumes(3, &[[1, 2, 3]]);
+    run(&mut cluster, &mut writers(1), Span::secs(6));
+    assert_unharmed(&cluster);
+}
+
+#[test]
+fn quiet_guest_and_snapshot_do_not_wait_for_the_backlog() {
+    let (mut cluster, branches) = with_volumes(3, &[[1, 2, 3]; 5]);
+    let mut guests = writers(4);
+    run(&mut cluster, &mut guests, Span::secs(1));
+    guests.push(Guest::writer(4, 4096, 1));
+    cluster.metad.snapshot(branches[0], "s");
+    let sealed = |cluster: &Cluster| cluster.metad.is_sealed(branches[0], "s");
+    assert!(run_until(&mut cluster, &mut guests, Span::secs(2), sealed), "{}", cluster.diagnostics());
+    run(&mut cluster, &mut guests, Span::secs(1));
+    let Guest { bytes, longest, .. } = guests[4];
+    assert!(bytes > 0 && longest < Span::millis(600), "{bytes} bytes, {longest:?}");
+    assert_unharmed(&cluster);
+}
+
+#[test]
+fn remote_reads_wait_for_the_link_without_timing_out() {
+    let (mut cluster, branches) = with_volumes(4, &[[2, 3, 4]; 3]);
+    for export in 0..3 {
+        cluster.write(1, export, 0, &pattern(1, MIB as usize));
+    }
+    take_snapshot(&mut cluster, branches[2], "s");
+    cluster.open(1, 3, "v2@s");
+    let before = cluster.seen.bytes_sent;
+    // The sessions spread their reads over three nodes, and the snapshot's reader uses one.
+    let mut guests = [0, 1, 3].map(|export| Guest::reader(1, export, MIB, if export == 3 { 16 } else { 64 }));
+    guests.iter_mut().for_each(|guest| guest.step(&mut cluster, true));
+    cluster.run(Span::secs(1));
+    let ticket = cluster.submit_write(1, 2, 0, &[1; 4096]);
+    cluster.wait(2, ticket, Span::millis(600)).unwrap();
+    drain(&mut cluster, &mut guests);
+    assert!(guests.iter().all(|guest| guest.longest > Span::secs(3)), "the reads must outlast their timeout");
+    assert_unharmed(&cluster);
+    let (read, sent) =
+        (guests.iter().map(|guest| guest.bytes).sum::<u64>(), cluster.seen.bytes_sent - before);
+    assert!(sent < read + u64::from(MIB), "{sent} bytes were sent for {read} bytes, so a read was repeated");
+}
+
+#[test]
+fn slow_drive_is_dropped_on_a_busy_network() {
+    let (mut cluster, _) = with_volumes(3, &[[1, 2, 3]; 2]);
+    let mut guests = writers(2);
+    run(&mut cluster, &mut guests, Span::millis(500));
+    cluster.host(3).extra_drive_latency = Span::millis(30);
+    run_until(&mut cluster, &mut guests, Span::secs(5), |cluster| drops(cluster).len() == 2);
+    assert_eq!(drops(&cluster), [(drive_of(3), ChangeCause::TooSlow); 2]);
+}
+
+#[test]
+fn hung_drive_and_silent_peer_are_dropped_on_a_busy_network() {
+    for silent in [false, true] {
+        let (mut cluster, _) = with_volumes(3, &[[1, 2, 3]; 4]);
+        let mut guests = writers(4);
+        run(&mut cluster, &mut guests, Span::secs(1));
+        cluster.host(3).paused = silent;
+        cluster.host(3).extra_drive_latency = Span::secs(20);
+        run_until(&mut cluster, &mut guests, Span::millis(2500), |cluster| drops(cluster).len() == 4);
+        let dropped: Vec<DriveId> = drops(&cluster).iter().map(|(drive, _)| *drive).collect();
+        assert_eq!(dropped, [drive_of(3); 4], "silent: {silent}");
+        drain(&mut cluster, &mut guests);
+    }
+}
+
+#[test]
+fn time_in_the_send_queue_does_not_count_against_retransmitted_writes() {
+    let (mut cluster, _) = with_volumes(3, &[[1, 2, 3]; 4]);
+    // Node 3 receives 16 MiB, but its connections break before it has acknowledged any of them.
+    cluster.bandwidth = None;
+    cluster.host(3).extra_drive_latency = Span::millis(200);
+    let mut guests = writers(4);
+    run(&mut cluster, &mut guests, Span::millis(100));
+    cluster.host(3).extra_drive_latency = Span(0);
+    cluster.bandwidth = Some(BANDWIDTH / 3);
+    cluster.reset_connections_of(3);
+    drain(&mut cluster, &mut guests);
+    assert!(
+        guests.iter().any(|guest| guest.longest > Span::secs(3)),
+        "the writes must outlast their timeout"
+    );
+    assert_eq!(drops(&cluster), []);
+}
+
+#[test]
+fn replica_is_resynced_over_a_busy_network() {
+    let (mut cluster, branches) = with_volumes(3, &[[1, 2, 3]; 4]);
+    cluster.write(1, 0, 8 << 20, &pattern(1, 4096));
+    cluster.kill(3);
+    let mut guests: Vec<Guest> = (0..4).map(|export| Guest::writer(export, MIB / 4, 4)).collect();
+    run(&mut cluster, &mut guests, Span::secs(1));
+    cluster.start(3);
+    cluster.seen.notices.clear();
+    let healthy = |cluster: &Cluster| branches.iter().all(|&branch| cluster.metad.is_healthy(branch));
+    assert!(!healthy(&cluster));
+    assert!(run_until(&mut cluster, &mut guests, Span::secs(15), healthy), "{}", cluster.diagnostics());
+    drain(&mut cluster, &mut guests);
+    assert_eq!(drops(&cluster), []);
+    branches.iter().for_each(|&branch| assert_replicas_equal(&cluster, branch, &[1, 2, 3]));
+}
+
+#[test]
+fn unsent_writes_of_a_disconnected_client_are_dropped() {
+    let (mut cluster, _) = with_volumes(3, &[[1, 2, 3]]);
+    run(&mut cluster, &mut [Guest::writer(0, MIB, 16)], Span::millis(100));
+    cluster.close(1, 0);
+    cluster.open(1, 1, "v0");
+    assert_eq!(cluster.read(1, 1, 15 << 20, 4096), [0; 4096]);
+}
