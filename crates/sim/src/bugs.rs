@@ -75,6 +75,7 @@ bugs! {
     "promote_early" volume.promote_early "promote a replica before the session requires its acknowledgements";
     "take_error_as_unchanged" volume.take_error_as_unchanged "assume that a failed or unanswered proposal changed nothing";
     "drop_without_evidence" volume.drop_without_evidence "drop a silent member although the session itself may be partitioned";
+    "blame_drive_for_network" volume.blame_drive_for_network "count the time in the network as a drive's latency";
     "list_early" volume.list_early "list the resync source before older writes are acknowledged";
     "flush_misses_target" volume.flush_misses_target "omit the replica being promoted from a flush";
     "reconcile_lowest" volume.reconcile_lowest "reconcile to the lowest version instead of the highest";

@@ -84,6 +84,7 @@ counted! {
         Invariant = "INVARIANT",
         Min = "MIN",
         Evidence = "EVIDENCE",
+        Load = "LOAD",
         Cut = "CUT",
         Views = "VIEWS",
         Readers = "VIEWS, snapshot readers",

@@ -15,6 +15,10 @@ use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 pub const OPERATIONS_MIN: u64 = 2_000;
 /// The minimum number of faults scheduled in a run.
 pub const FAULTS_MIN: u64 = 20;
+/// 1 Gbit/s in bytes per second.
+pub const GIGABIT: u64 = 125_000_000;
+/// The bandwidth of the scenarios that begin with a surge. The guests' small regions suffice to saturate it.
+const SURGE_BANDWIDTH: u64 = GIGABIT / 40;
 
 /// The parameters of one run.
 #[derive(Clone, Debug)]
@@ -34,6 +38,8 @@ pub struct Scenario {
     /// The rate error of each node's clock, in parts per million.
     pub drift: Vec<i64>,
     pub latency: Latencies,
+    /// The bytes per second that each node can send, if that is limited.
+    pub bandwidth: Option<u64>,
     /// For each node, whether its drives lack a volatile cache.
     pub no_cache: Vec<bool>,
     /// The number of drives of each node.
@@ -171,6 +177,19 @@ impl Focus {
 
 impl Scenario {
     pub fn draw(seed: u64, nodes: Option<usize>, focus: Focus) -> Scenario {
+        let bandwidths =
+            [None, None, None, Some(GIGABIT), Some(GIGABIT), Some(GIGABIT / 10), Some(SURGE_BANDWIDTH)];
+        let bandwidth = Rng::new(seed ^ 0xba2d).pick(&bandwidths);
+        let mut scenario =
+            Scenario { bandwidth, ..Scenario::draw_with_unlimited_network(seed, nodes, focus) };
+        if bandwidth == Some(SURGE_BANDWIDTH) {
+            // During the surge, no drive may give a real reason to drop it.
+            (scenario.latency.stalls, scenario.late_drives, scenario.journal) = (0, Span(0), 8 << 20);
+        }
+        scenario
+    }
+
+    fn draw_with_unlimited_network(seed: u64, nodes: Option<usize>, focus: Focus) -> Scenario {
         let mut rng = Rng::new(seed);
         let nodes = nodes.unwrap_or_else(|| rng.pick(&[3, 3, 3, 4, 4, 5, 7]));
         let count = rng.pick(&[2, 2, 2, 3]);
@@ -219,6 +238,7 @@ impl Scenario {
             follow_up_fault: rng.pick(&[0, 0, 0, 150, 500]),
             drift: (0..nodes).map(|_| if drifting { drift(&mut rng) } else { 0 }).collect(),
             latency: draw_latencies(seed, &mut rng),
+            bandwidth: None,
             no_cache: (0..nodes).map(|_| rng.permille(150)).collect(),
             drives: (0..nodes).map(|_| 1 + usize::from(feature_rng.permille(two_drives))).collect(),
             iteration_max: Span::micros(rng.pick(&[1, 10, 50])),
@@ -241,6 +261,11 @@ impl Scenario {
                 migrations: Rng::new(seed ^ 0x6f1e).pick(&[0, 0, 2, 10]),
             },
         }
+    }
+
+    /// Returns for how long the guests saturate the network before the first fault. See `properties::load`.
+    pub fn surge(&self) -> Span {
+        Span::secs(if self.bandwidth == Some(SURGE_BANDWIDTH) { 6 } else { 0 })
     }
 
     /// Returns whether the operator takes snapshots, which clones also require.

@@ -28,6 +28,7 @@ impl World {
         if let Effect::Io { handle, io, op } = &effect {
             self.select_write_fault(host, *handle as usize, *io, op);
         }
+        self.check_load(host, &effect);
         let now = self.now;
         let machine = &mut self.hosts[host];
         let run_id = machine.run_id;

@@ -4,6 +4,8 @@
 //! it heals. Bytes sent before a connection broke can still arrive until the receiver detects the break, even
 //! when a newer connection is already in use. Methods return timed `Transit` events for the caller to
 //! schedule.
+//!
+//! If the bandwidth is limited, all connections of a host share one outgoing queue of unlimited length.
 
 use crate::rng::Rng;
 use node::LinkId;
@@ -12,6 +14,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The largest packet, in bytes, that passes through an MTU black hole.
 const BLACK_HOLE_MTU: usize = 1400;
+/// With limited bandwidth, data arrives in pieces of at most this many bytes.
+const SEGMENT: usize = 64 << 10;
 
 /// The index of a host, which is its node ID minus one.
 pub type HostIndex = usize;
@@ -68,10 +72,14 @@ pub struct Net {
     slow: BTreeMap<HostIndex, Span>,
     pub base: Span,
     pub jitter: Span,
+    /// The bytes per second that each host can send, if that is limited.
+    pub bandwidth: Option<u64>,
+    /// When each host will have sent everything in its outgoing queue.
+    sent_by: BTreeMap<HostIndex, Time>,
 }
 
 impl Net {
-    pub fn new(base: Span, jitter: Span) -> Net {
+    pub fn new(base: Span, jitter: Span, bandwidth: Option<u64>) -> Net {
         Net {
             conns: BTreeMap::new(),
             by_link: BTreeMap::new(),
@@ -81,6 +89,8 @@ impl Net {
             slow: BTreeMap::new(),
             base,
             jitter,
+            bandwidth,
+            sent_by: BTreeMap::new(),
         }
     }
 
@@ -172,13 +182,16 @@ impl Net {
         from: (HostIndex, u64, LinkId),
         bytes: Vec<u8>,
         rng: &mut Rng,
-    ) -> Option<(Time, Transit)> {
-        let (id, end) = *self.by_link.get(&from)?;
-        let c = self.conns.get(&id)?;
-        if c.broken || c.closed[end] {
-            return None;
-        }
-        self.transmit(now, id, 1 - end, Packet::Bytes(bytes), rng)
+    ) -> Vec<(Time, Transit)> {
+        let is_open =
+            |(id, end): &(ConnId, usize)| self.conns.get(id).is_some_and(|c| !c.broken && !c.closed[*end]);
+        let Some((id, end)) = self.by_link.get(&from).copied().filter(is_open) else { return vec![] };
+        let split = self.bandwidth.is_some() && bytes.len() > SEGMENT;
+        let segments = if split { bytes.chunks(SEGMENT).map(<[u8]>::to_vec).collect() } else { vec![bytes] };
+        segments
+            .into_iter()
+            .filter_map(|bytes| self.transmit(now, id, 1 - end, Packet::Bytes(bytes), rng))
+            .collect()
     }
 
     fn transmit(
@@ -201,7 +214,13 @@ impl Net {
             c.held[to].push_back(parcel);
             return None;
         }
-        let at = (now + delay).max(c.last[to]);
+        let mut sent = now;
+        if let (Some(rate), Packet::Bytes(bytes)) = (self.bandwidth, &parcel) {
+            let sent_by = self.sent_by.entry(a).or_default();
+            *sent_by = now.max(*sent_by) + Span(bytes.len() as u64 * Span::secs(1).0 / rate);
+            sent = *sent_by;
+        }
+        let at = (sent + delay).max(c.last[to]);
         c.last[to] = at;
         Some((at, parcel.into_transit(id, to)))
     }
@@ -272,7 +291,9 @@ impl Net {
             let held = std::mem::take(&mut c.held[end]);
             let mut times: Vec<u64> = held.iter().map(|_| rng.below(detect_after[end].0 + 1)).collect();
             times.sort_unstable();
-            out.extend(held.into_iter().zip(times).map(|(p, t)| (now + Span(t), p.into_transit(id, end))));
+            // Held bytes must not overtake those in transit.
+            let at = |t| (now + Span(t)).max(c.last[end]);
+            out.extend(held.into_iter().zip(times).map(|(p, t)| (at(t), p.into_transit(id, end))));
             out.push((now + detect_after[end], Transit::Close { conn: id, end }));
         }
         out
@@ -354,12 +375,26 @@ mod tests {
     const B: Endpoint = Endpoint { host: 1, run_id: 1, link: LinkId(1 << 63 | 1) };
 
     fn net() -> (Net, ConnId, Rng) {
-        let mut n = Net::new(Span(1000), Span(500));
+        let mut n = Net::new(Span(1000), Span(500), None);
         let c = n.connect(A, B);
         (n, c, Rng::new(1))
     }
     fn send(n: &mut Net, rng: &mut Rng, now: u64, byte: u8) -> Option<(Time, Transit)> {
-        n.send(Time(now), (A.host, A.run_id, A.link), vec![byte], rng)
+        n.send(Time(now), (A.host, A.run_id, A.link), vec![byte], rng).pop()
+    }
+
+    #[test]
+    fn connections_of_a_host_share_its_bandwidth() {
+        let (mut n, _, mut rng) = net();
+        n.bandwidth = Some(SEGMENT as u64);
+        let second = Endpoint { link: LinkId(2), ..A };
+        n.connect(second, Endpoint { host: 2, ..B });
+        let mut seconds = |from: Endpoint| {
+            let transits =
+                n.send(Time::ZERO, (from.host, from.run_id, from.link), vec![0; 2 * SEGMENT], &mut rng);
+            transits.iter().map(|(at, _)| at.0 / Span::secs(1).0).collect::<Vec<_>>()
+        };
+        assert_eq!([seconds(A), seconds(second), seconds(B)], [[1, 2], [3, 4], [1, 2]]);
     }
 
     #[test]
@@ -389,7 +424,7 @@ mod tests {
         let (mut n, _, mut rng) = net();
         n.cut(0, 1);
         assert!(send(&mut n, &mut rng, 0, 1).is_none());
-        assert!(n.send(Time(0), (B.host, B.run_id, B.link), vec![2], &mut rng).is_some());
+        assert!(n.send(Time(0), (B.host, B.run_id, B.link), vec![2], &mut rng).pop().is_some());
         assert_eq!(n.heal(Time(10_000), 0, 1, &mut rng).len(), 1);
     }
 

@@ -12,6 +12,7 @@ mod metadata_loss;
 use crate::cluster::host::Interruption;
 use crate::cluster::net::{ConnId, HostIndex};
 use crate::counts::Fault;
+use crate::scenario::GIGABIT;
 use crate::workload::guest::ClientState;
 use crate::world::{Phase, Scheduled, World};
 use proto::limits::FULL_PERCENT_DEFAULT;
@@ -547,9 +548,10 @@ impl World {
         }
     }
 
-    /// Ends all lasting faults and enters the recovery phase.
+    /// Ends all lasting faults, including a slow network, and enters the recovery phase.
     pub fn end_all_faults(&mut self) {
         self.trace.step(self.now, 5, 0, || "fault injection ends".into());
+        self.net.bandwidth = self.net.bandwidth.map(|rate| rate.max(GIGABIT));
         let cuts = self.net.cuts();
         self.run_fault_step(FaultStep::Data { cuts });
         for host in 0..self.hosts.len() {

@@ -94,7 +94,7 @@ impl World {
             if self.space_is_freed() && self.volumes[v].small_drives {
                 self.volumes[v].small_drives = false;
                 for block in (0..blocks).step_by(BLOCKS_PER_EXTENT as usize) {
-                    self.issue_request(v, client, RequestKind::Write { block });
+                    self.issue_request(v, client, RequestKind::Write { first: block, count: 1 });
                 }
             }
         }

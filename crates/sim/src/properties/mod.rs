@@ -13,6 +13,7 @@ mod flatten;
 mod flush;
 mod invariant;
 mod live;
+mod load;
 mod min;
 mod one;
 mod same;
@@ -100,7 +101,8 @@ impl World {
     pub fn first_service(&mut self, volume: usize, host: HostIndex) {
         self.check_predecessors(volume);
         self.end_loss_exemptions(volume);
-        if self.phase == Phase::Faults && self.rng.permille(self.scenario.follow_up_fault) {
+        if self.phase == Phase::Faults && !self.in_surge() && self.rng.permille(self.scenario.follow_up_fault)
+        {
             let soon = Span::millis(self.rng.pick(&[1, 5, 20, 100, 300, 700]));
             self.schedule(soon, Scheduled::FollowUpFault { host });
         }

@@ -5,11 +5,11 @@
 
 use crate::cluster::host::Input;
 use crate::cluster::net::HostIndex;
-use crate::workload::guest::ClientState;
+use crate::workload::guest::{Client, ClientState};
 use crate::world::{Phase, Scheduled, World};
 use node::{Event, ExportError};
 use oracle::OpId;
-use proto::limits::BLOCK;
+use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::{ExportId, Generation, Geometry, Span, Ticket};
 use volume::{GuestError, GuestOp, GuestReply};
 
@@ -18,7 +18,7 @@ use volume::{GuestError, GuestOp, GuestReply};
 pub enum RequestKind {
     Random,
     Read { first: u64, count: u64 },
-    Write { block: u64 },
+    Write { first: u64, count: u64 },
 }
 
 impl World {
@@ -37,6 +37,9 @@ impl World {
     pub fn guest_step(&mut self, volume: usize) {
         if !self.volumes[volume].is_live() {
             return;
+        }
+        if self.in_surge() {
+            return self.surge_step(volume);
         }
         let depth = self.volumes[volume].mix.depth;
         let recovering = matches!(self.phase, Phase::Recovery { .. });
@@ -60,6 +63,20 @@ impl World {
         self.schedule(after, Scheduled::Guest { volume });
     }
 
+    /// Keeps a guest's queue filled with writes of whole extents.
+    fn surge_step(&mut self, volume: usize) {
+        const DEPTH: usize = 6;
+        let count = u64::from(BLOCKS_PER_EXTENT);
+        let v = &self.volumes[volume];
+        let has_room = |c: &Client| c.state == ClientState::Open && c.pending_count() < DEPTH;
+        if let Some(i) = v.clients.iter().position(has_room) {
+            let blocks = v.layout.blocks.min(v.clients[i].size - v.layout.first);
+            let first = self.rng.below(blocks / count) * count;
+            self.issue_request(volume, i, RequestKind::Write { first, count });
+        }
+        self.schedule(Span::millis(5), Scheduled::Guest { volume });
+    }
+
     /// Issues one request on the client with the given index.
     pub fn issue_request(&mut self, volume: usize, client: usize, kind: RequestKind) {
         self.operations += 1;
@@ -69,7 +86,7 @@ impl World {
         let (request, entry) = match kind {
             RequestKind::Random => v.issue_request(client, op, since, &mut self.rng, &mut self.counts),
             RequestKind::Read { first, count } => v.issue_read(client, op, first, count),
-            RequestKind::Write { block } => v.issue_write(client, op, block),
+            RequestKind::Write { first, count } => v.issue_write(client, op, first, count),
         };
         let c = &v.clients[client];
         let (host, run_id, export, client) = (c.host, c.run_id, c.export, c.number);
@@ -97,7 +114,7 @@ impl World {
         };
         let Some(i) = v.clients.iter().position(is).filter(|_| !v.frozen) else { return };
         if writes {
-            return self.issue_request(volume, i, RequestKind::Write { block });
+            return self.issue_request(volume, i, RequestKind::Write { first: block, count: 1 });
         }
         self.issue_request(volume, i, RequestKind::Read { first: block, count: 1 });
         let after = Span::micros(self.rng.within(100, 30_000));

@@ -291,10 +291,10 @@ impl Volume {
         self.issue(index, op, Ticket(self.tickets), drawn)
     }
 
-    /// Generates a write of one block of the region.
-    pub fn issue_write(&mut self, index: usize, op: OpId, block: u64) -> (GuestRequest, Entry) {
+    /// Generates a write of `blocks` blocks, starting at `block` of the region.
+    pub fn issue_write(&mut self, index: usize, op: OpId, block: u64, blocks: u64) -> (GuestRequest, Entry) {
         self.tickets += 1;
-        let drawn = self.write((self.layout.first + block) * BLOCK as u64, BLOCK as u64, op, false);
+        let drawn = self.write((self.layout.first + block) * BLOCK as u64, blocks * BLOCK as u64, op, false);
         self.issue(index, op, Ticket(self.tickets), drawn)
     }
 

@@ -183,6 +183,8 @@ pub struct World {
     pub trace: Trace,
     pub phase: Phase,
     pub faults_left: u64,
+    /// The end of the surge with which the fault phase begins. See `properties::load`.
+    pub surge_until: Time,
     /// The number of guest requests issued so far.
     pub operations: u64,
     pub failure: Option<Failure>,
@@ -211,7 +213,7 @@ impl World {
         let mut world = World {
             now: Time(1_000_000_000),
             volumes: volumes.collect(),
-            net: Net::new(scenario.latency.net_base, scenario.latency.net_jitter),
+            net: Net::new(scenario.latency.net_base, scenario.latency.net_jitter, scenario.bandwidth),
             metad: Metad::new(&scenario, bugs.meta, rng.fork()),
             queue: Queue::default(),
             hosts,
@@ -224,6 +226,7 @@ impl World {
             trace: Trace::new(print),
             phase: Phase::Setup,
             faults_left: scenario.fault_count,
+            surge_until: Time::ZERO,
             operations: 0,
             failure: None,
             events_this_instant: 0,

@@ -92,6 +92,9 @@ impl World {
         if self.volumes.iter().all(|v| self.metad.ready(&v.name)) {
             self.trace.note(self.now, || "the volumes are ready".into());
             self.phase = Phase::Faults;
+            let surge = self.scenario.surge();
+            self.surge_until = self.now + surge;
+            let after_surge = |delay: Span| Span(surge.0 + delay.0);
             for volume in 0..self.volumes.len() {
                 self.schedule(Span(1), Scheduled::Attach { volume, host: None, force: false });
                 self.schedule(Span::millis(1), Scheduled::Guest { volume });
@@ -101,15 +104,15 @@ impl World {
                     self.schedule_step(after, FaultStep::Grow { volume });
                 }
                 if self.scenario.operator.migrations > 0 {
-                    self.schedule(Span::secs(1), Scheduled::Migration { volume });
+                    self.schedule(after_surge(Span::secs(1)), Scheduled::Migration { volume });
                 }
             }
             if self.scenario.has_views() {
-                self.schedule(Span::millis(20), Scheduled::Operator);
+                self.schedule(after_surge(Span::millis(20)), Scheduled::Operator);
             }
             for _ in 0..self.scenario.fault_count {
                 let after = Span(self.rng.below(self.scenario.duration.0));
-                self.schedule(after, Scheduled::Fault);
+                self.schedule(after_surge(after), Scheduled::Fault);
             }
         } else if self.now > SETUP_DEADLINE {
             self.fail("LIVE", "the volumes did not become ready".into());
