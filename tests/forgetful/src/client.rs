@@ -63,6 +63,12 @@ impl Disk {
         self.request("hold").map(drop)
     }
 
+    /// Makes every further write take 100 ms.
+    #[allow(dead_code, reason = "not every test that includes this file needs a slow drive")]
+    pub fn slow_down(&mut self) -> Result<()> {
+        self.request("slow").map(drop)
+    }
+
     /// Cuts the power. Returns the number of unflushed pages, and how many of them were lost and torn.
     pub fn off(&mut self) -> Result<[u64; 3]> {
         let response = self.request("off")?;

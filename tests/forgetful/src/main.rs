@@ -7,6 +7,7 @@
 //! | command | effect | response |
 //! | --- | --- | --- |
 //! | `hold` | flushes block until the power cut | `held` |
+//! | `slow` | every further write takes 100 ms | `slow` |
 //! | `off` | cuts the power | the numbers of unflushed, lost and torn pages |
 //! | `on` | restores the power | `on` |
 
@@ -23,7 +24,7 @@ const CANNOT_MOUNT: i32 = 3;
 
 /// Mount a file system that loses unflushed writes on a simulated power cut
 ///
-/// Reads the commands hold, off and on from standard input, and unmounts when the input ends.
+/// Reads the commands hold, slow, off and on from standard input, and unmounts when the input ends.
 #[derive(Parser)]
 struct Args {
     /// Directory that stores the files
@@ -50,6 +51,10 @@ fn main() -> Result<()> {
                 disk.hold();
                 println!("held");
             }
+            "slow" => {
+                disk.slow_down();
+                println!("slow");
+            }
             "off" => {
                 let cut = disk.drive().power_off()?;
                 disk.release();
@@ -59,7 +64,7 @@ fn main() -> Result<()> {
                 disk.drive().power_on();
                 println!("on");
             }
-            other => bail!("unknown command {other:?}; expected hold, off or on"),
+            other => bail!("unknown command {other:?}; expected hold, slow, off or on"),
         }
     }
     session.umount_and_join().context("unmounting")

@@ -14,6 +14,7 @@ use std::fs::{OpenOptions, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
@@ -22,17 +23,21 @@ const TTL: Duration = Duration::ZERO;
 /// Bypasses the page cache, which would keep serving data that a power cut has lost.
 const UNCACHED: FopenFlags = FopenFlags::FOPEN_DIRECT_IO.union(FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES);
 
+/// The latency of a write after `Disk::slow_down`.
+const SLOW_WRITE: Duration = Duration::from_millis(100);
+
 #[derive(Clone)]
 pub struct Disk {
     drive: Arc<Mutex<Drive>>,
     /// The flushes that are blocked until the power cut, or `None` if flushes complete normally.
     held: Arc<Mutex<Option<Vec<ReplyEmpty>>>>,
+    slow: Arc<AtomicBool>,
 }
 
 pub fn mount(backing_dir: &Path, at: &Path, seed: u64) -> Result<(Disk, BackgroundSession)> {
     let backing_dir = backing_dir.canonicalize().with_context(|| backing_dir.display().to_string())?;
     let drive = Drive::new(INodeNo::ROOT.0, backing_dir, seed);
-    let disk = Disk { drive: Arc::new(Mutex::new(drive)), held: Arc::default() };
+    let disk = Disk { drive: Arc::new(Mutex::new(drive)), held: Arc::default(), slow: Arc::default() };
     let mut config = Config::default();
     config.mount_options = vec![MountOption::FSName("forgetful".into()), MountOption::DefaultPermissions];
     let session = fuser::spawn_mount(disk.clone(), at, &config)
@@ -46,6 +51,10 @@ impl Disk {
     }
     fn held(&self) -> MutexGuard<'_, Option<Vec<ReplyEmpty>>> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+    /// Delays the response to all further writes.
+    pub fn slow_down(&self) {
+        self.slow.store(true, Ordering::Relaxed);
     }
     /// Blocks all further flushes.
     pub fn hold(&self) {
@@ -258,8 +267,16 @@ impl Filesystem for Disk {
             d.write(handle.0, offset, data)?;
             if flags(open_flags.0).contains(OFlags::DSYNC) { d.flush(handle.0) } else { Ok(()) }
         };
+        let len = u32::try_from(data.len()).unwrap_or(0);
         match self.with(write) {
-            Ok(()) => reply.written(u32::try_from(data.len()).unwrap_or(0)),
+            // Sleeping here would also delay all other requests.
+            Ok(()) if self.slow.load(Ordering::Relaxed) => {
+                std::thread::spawn(move || {
+                    std::thread::sleep(SLOW_WRITE);
+                    reply.written(len);
+                });
+            }
+            Ok(()) => reply.written(len),
             Err(e) => reply.error(Errno::from(e)),
         }
     }

@@ -1,5 +1,6 @@
-//! The cluster survives failures of processes, drives and power, and the loss of its metadata.
+//! The cluster survives failures of processes, drives and power, a busy network, and the loss of its metadata.
 
+mod busy_network;
 mod corruption;
 mod drive_file;
 mod full_drives;

@@ -4,7 +4,7 @@
 //! when its power is cut. The logs of the guests are outside it.
 
 #[path = "../../../../forgetful/src/client.rs"]
-mod forgetful;
+pub(super) mod forgetful;
 
 use crate::TestRng;
 use anyhow::{Context, Result};
