@@ -12,7 +12,7 @@ use crate::index::{DriveIx, OpId, Slot};
 use crate::io::reads::Segment;
 use crate::recovery::reconcile::ExtentKey;
 use crate::recovery::resync::AttemptId;
-use proto::{BlockRange, ChunkIndex, Generation, Span, Time};
+use proto::{BlockRange, ChunkIndex, Generation, JobId, Span, Time};
 use std::collections::BTreeMap;
 
 /// A request to metad that has no response after this long is treated as failed.
@@ -90,8 +90,8 @@ pub(crate) enum MetaPurpose {
     Detach,
     /// Get the branch's views, and optionally report a generation as drained and flushed.
     Views(Option<Generation>),
-    /// Detach a flattened clone from its parent.
-    DetachParent,
+    /// Detach a flattened clone from its parent, which completes this job.
+    DetachParent(JobId),
     /// Report the outcome of a shrink.
     Shrunk,
     /// Report that unflushed writes may have been lost.

@@ -294,7 +294,7 @@ impl Flatten {
         } else if !self.detaching {
             (self.detaching, self.resume_at) = (true, cx.now + DETACH_RETRY);
             let request = MetaRequest::Flattened { branch: cx.branch, epoch: cx.epoch, job };
-            cx.call_metad(MetaPurpose::DetachParent, request);
+            cx.call_metad(MetaPurpose::DetachParent(job), request);
         }
     }
 

@@ -109,7 +109,9 @@ impl Jobs {
         })
     }
 
+    /// Makes `order` the current job. It supersedes any order that was waiting.
     fn begin(&mut self, order: Option<JobAssignment>) {
+        self.replacement = None;
         self.current = order.map(|order| match order.work {
             JobWork::Flatten => (order.job, Job::Flatten(Flatten::default())),
             JobWork::Shrink { from, to, discard } => (order.job, Job::Shrink(Shrink::new(from, to, discard))),
@@ -119,7 +121,7 @@ impl Jobs {
     /// Advances the job. If it returns a piece, the session starts a fill operation for it and calls again.
     pub fn advance(&mut self, cx: &mut Context, inputs: JobInputs) -> Option<Piece> {
         if !self.has_ops()
-            && let Some(order) = self.replacement.take()
+            && let Some(order) = self.replacement
         {
             self.begin(order);
         }
@@ -139,9 +141,12 @@ impl Jobs {
         cx.dirty = true;
     }
 
-    /// Handles the end of the request to detach the clone from its parent.
-    pub fn detach_request_ended(&mut self, responded: bool) {
-        let Some(flatten) = self.flatten() else { return };
+    /// Handles the end of `job`'s request to detach the clone from its parent. Another job may have replaced
+    /// it by now.
+    pub fn detach_request_ended(&mut self, job: JobId, responded: bool) {
+        let Some((_, Job::Flatten(flatten))) = self.current.as_mut().filter(|(id, _)| *id == job) else {
+            return;
+        };
         flatten.detach_request_ended();
         if responded {
             // The clone is detached or the job was cancelled. In any other case metad sends the order again.
@@ -162,5 +167,34 @@ impl Jobs {
             (id, Job::Flatten(flatten)) => flatten.status(cx, *id, parents),
             (id, Job::Shrink(shrink)) => shrink.status(*id),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn flatten(job: u64) -> Option<JobAssignment> {
+        Some(JobAssignment { job: JobId(job), work: JobWork::Flatten })
+    }
+
+    #[test]
+    fn beginning_a_job_discards_the_order_that_was_waiting() {
+        let mut jobs = Jobs::new(CommitIndex(0));
+        jobs.begin(flatten(1));
+        // Job 2 waited for the operations of job 1. They have ended, and job 3 arrives before the next round.
+        jobs.replacement = Some(flatten(2));
+        jobs.begin(flatten(3));
+        assert!(!jobs.is_cancelling());
+    }
+
+    #[test]
+    fn the_response_to_a_cancelled_flatten_does_not_end_its_successor() {
+        let mut jobs = Jobs::new(CommitIndex(0));
+        jobs.begin(flatten(2));
+        jobs.detach_request_ended(JobId(1), true);
+        assert!(jobs.has_job());
+        jobs.detach_request_ended(JobId(2), true);
+        assert!(!jobs.has_job());
     }
 }

@@ -341,7 +341,7 @@ impl Session {
             MetaPurpose::Detach if is_ok && self.cx.phase == Phase::Detaching => self.end(CloseReason::Clean),
             MetaPurpose::Detach => self.closer.detach_failed(now),
             MetaPurpose::Views(reported) => self.seal.request_ended(now, reported.filter(|_| has_views)),
-            MetaPurpose::DetachParent => self.jobs.detach_request_ended(has_views),
+            MetaPurpose::DetachParent(job) => self.jobs.detach_request_ended(job, has_views),
             MetaPurpose::Shrunk => self.jobs.shrink().into_iter().for_each(|shrink| shrink.report_ended(now)),
             MetaPurpose::DataLoss => self.recovery.loss_report_ended(now, is_ok),
         }
