@@ -45,7 +45,8 @@ pub use answer::{Outcome, Response};
 pub use bugs::Bugs;
 pub use command::{Command, DecodeError, Op};
 pub use model::{
-    Branch, Class, Drive, Job, JobKind, JobState, Node, Phase, Seal, Session, Snapshot, SnapshotState, Volume,
+    Branch, Class, ClassChange, Drive, Job, JobKind, JobState, Node, Phase, Seal, Session, Snapshot,
+    SnapshotState, Volume,
 };
 pub use recovery::Recovery;
 pub use refusal::AdminRefusal;

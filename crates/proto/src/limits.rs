@@ -39,8 +39,11 @@ pub const COPIES_DEFAULT: u8 = 3;
 pub const COPIES_MAX: u8 = 5;
 /// The maximum number of members in a chunk configuration, including replicas that are replacing others.
 pub const MEMBERS_MAX: usize = 8;
-/// The default number of in-sync replicas that a write needs.
-pub const MIN_IN_SYNC_DEFAULT: u8 = 2;
+/// Returns the default number of in-sync replicas that a write needs: two, unless the loss of one node would
+/// then block the volume.
+pub const fn min_in_sync_default(copies: u8) -> u8 {
+    if copies > 2 { 2 } else { 1 }
+}
 
 /// The maximum length of a guest request that NBD advertises, in bytes.
 pub const REQUEST_ADVERTISED: u32 = 32 << 20;
@@ -79,6 +82,9 @@ pub const LEASE_EXPIRY_WAIT: Span = Span::millis(3030);
 pub const RECONNECT_GRACE: Span = Span::millis(300);
 /// How long a session waits for a connected replica to respond before it suspects the replica.
 pub const RESPONSE_TIMEOUT: Span = Span::secs(2);
+/// How long a replica must be silent before a session breaks a tie against it without metad's evidence. By
+/// then metad has usually marked an isolated node down, and the session's dead connections have timed out.
+pub const TIE_BREAK_AFTER: Span = Span::secs(5);
 /// How long opening an export waits while the current session holder is closing or may be dead.
 pub const EXPORT_OPEN_TIMEOUT: Span = Span::secs(6);
 /// The delay between the last client's disconnect and the end of the session. It is long enough for

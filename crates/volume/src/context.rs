@@ -17,7 +17,7 @@ use proto::limits::WATERMARK_INTERVAL;
 use proto::message::{Request, RequestFrame, Scope, View};
 use proto::{
     BlockRange, BranchId, ChunkIndex, ClusterId, ConfigNumber, ConnectionNumber, Epoch, Generation, Geometry,
-    NodeId, Span, Ticket, Time, Watermarks,
+    MemberState, NodeId, Span, Ticket, Time, Watermarks,
 };
 use std::collections::VecDeque;
 
@@ -60,7 +60,8 @@ pub(crate) struct Context {
     pub local_node: NodeId,
     pub branch: BranchId,
     pub epoch: Epoch,
-    /// metad's response to the attach. Later responses update its views, placement and accepted loss.
+    /// metad's response to the attach. Later responses update its views, settings, placement and
+    /// accepted loss.
     pub attached: Attached,
     /// The generation that new writes belong to.
     pub generation: Generation,
@@ -133,12 +134,25 @@ impl Context {
 
     /// Whether these replicas of the chunk lie on at least `min_in_sync` nodes.
     pub fn meets_minimum(&self, chunk: ChunkIndex, slots: SlotSet) -> bool {
-        self.members[chunk].node_count(slots) >= u32::from(self.attached.min_in_sync)
+        self.members[chunk].node_count(slots) >= u32::from(self.attached.settings.min_in_sync)
     }
 
     /// Whether fewer than `min_in_sync` copies of the chunk are certain to be in sync.
     pub fn is_below_minimum(&self, chunk: ChunkIndex) -> bool {
         !self.meets_minimum(chunk, self.members[chunk].intersection)
+    }
+
+    /// Whether the chunk can do without its leaving replicas: `copies` nodes hold a replica that stays,
+    /// responds and is not in doubt. Otherwise a leaving replica may be the only good copy.
+    pub fn can_remove_leaving(&self, chunk: ChunkIndex) -> bool {
+        let chunk = &self.members[chunk];
+        let sound = chunk.select(chunk.in_sync, |replica| {
+            replica.state == MemberState::InSync
+                && self.peers.is_responsive(replica.drive)
+                && !replica.deficient
+                && !self.peers.is_in_doubt(replica)
+        });
+        chunk.node_count(sound) >= u32::from(self.attached.settings.copies)
     }
 
     /// Chooses the replica to read from, among those that are certainly in sync, reachable and not in doubt.

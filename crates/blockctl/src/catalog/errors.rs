@@ -125,17 +125,19 @@ pub const ERRORS: &[Entry] = entries! {
     E1206 "Volume was modified concurrently"
 
     /// Each replica of a chunk needs its own node, and too few nodes have a usable drive. A node does
-    /// not count if it is down, drained or full, or has no drive. Add or start nodes, or lower
-    /// `--copies`.
+    /// not count if it is drained or full, or has no drive. Add nodes, or ask for fewer copies.
+    ///
+    /// Nodes that are down count, and get their replicas when they return. But as many nodes must be
+    /// up as a write needs: by default two, or one for a volume with up to two copies.
     E1207 "Not enough nodes"
 
     /// A drive failed or was removed after metad had chosen it for a replica. Run the command again.
     E1208 "Placement is outdated"
 
-    /// `--copies` must be between 1 and 5.
+    /// The number of copies must be between 1 and 5.
     E1209 "Invalid number of copies"
 
-    /// `--min-in-sync` must be between 1 and the number of copies.
+    /// `min-in-sync` must be between 1 and the number of copies.
     E1210 "Invalid minimum of in-sync replicas"
 
     /// `blockctl volume wait --state` accepts `ready`, `healthy`, `attached`, `detached` and `deleted`.
@@ -169,6 +171,11 @@ pub const ERRORS: &[Entry] = entries! {
     /// writes. This volume is not in that state. `blockctl volume show VOLUME` shows whether it is
     /// waiting for something else.
     E1218 "No data loss to accept"
+
+    /// A clone reads its unwritten blocks from its parent, so fewer copies of the parent would also
+    /// reduce the clone's redundancy. Flatten the clones that the message names, or lower their number
+    /// of copies first. A clone in the trash counts until it is purged.
+    E1252 "Clones need more copies"
 
     /// `blockctl volume migrate --cancel` withdraws a permission that the target has not used yet.
     /// `blockctl volume show VOLUME` shows such a permission. Once the target has opened the volume,

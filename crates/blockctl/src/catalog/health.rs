@@ -90,6 +90,12 @@ pub const HEALTH: &[Entry] = entries! {
     /// the nodes that are down. `blockctl volume show VOLUME` shows which drives are missing.
     VOLUME_FROZEN "Volumes are waiting for drive reports"
 
+    /// Some chunks of these volumes have only one in-sync replica on a running node, and writes
+    /// continue on it. If that replica's drive is lost, so are those writes: a stale replica is not
+    /// used in its place. Start the nodes that are down. The warning ends when a second replica is
+    /// in-sync.
+    VOLUME_SINGLE_COPY "Volumes run on a single copy"
+
     /// Some chunks have no in-sync replica on a running node, so reads and writes to them block. Start
     /// the nodes that are down.
     VOLUME_UNAVAILABLE "Data is unavailable"

@@ -160,6 +160,9 @@ async fn ok_to_stop(context: &Context, node: String) -> Result<Output> {
     lines.extend(
         check.metads.iter().map(|id| format!("The quorum needs metad {id}, which runs on this node")),
     );
+    if !check.single_copy.is_empty() {
+        lines.push(format!("These volumes run on a single copy meanwhile: {}", list(&check.single_copy)));
+    }
     if !check.guests.is_empty() {
         lines.push(format!("I/O pauses for the volumes attached on this node: {}", list(&check.guests)));
     }
@@ -168,7 +171,7 @@ async fn ok_to_stop(context: &Context, node: String) -> Result<Output> {
     let json = json!({
         "node": name, "ok": check.ok, "up": check.up,
         "losses": Value::from_iter(check.losses.iter().map(loss)), "metads": check.metads,
-        "attached": check.guests,
+        "attached": check.guests, "single_copy": check.single_copy,
     });
     Ok(Output::new("node.ok-to-stop/1", json, lines.join("\n")).fail_unless(check.ok))
 }

@@ -111,6 +111,9 @@ pub enum Command {
         file: PathBuf,
         /// Volume to create, or to update from an incremental stream.
         volume: String,
+        /// Number of replicas of the volume that a full stream creates, from 1 to 5.
+        #[arg(long, value_name = "N", default_value_t = 3)]
+        copies: u32,
         #[command(flatten)]
         socket: NbdSocket,
     },
@@ -128,8 +131,8 @@ impl Command {
             Command::Label { name, labels } => block_on(label(context, &name, &labels)),
             Command::Diff { from, to, socket } => transfer::diff(context, &socket.nbd, &from, &to),
             Command::Export(args) => args.run(context),
-            Command::Import { file, volume, socket } => {
-                transfer::import(context, &socket.nbd, &file, &volume)
+            Command::Import { file, volume, copies, socket } => {
+                transfer::import(context, &socket.nbd, &file, &volume, copies)
             }
         }
     }

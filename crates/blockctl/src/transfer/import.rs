@@ -38,7 +38,7 @@ const QUOTA_EXCEEDED: u32 = 1602;
 /// The time allowed for the session of a previous, failed import to close.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub fn import(context: &Context, socket: &Path, file: &Path, volume: &str) -> Result<Output> {
+pub fn import(context: &Context, socket: &Path, file: &Path, volume: &str, copies: u32) -> Result<Output> {
     interrupt::install()?;
     let stream = ValidatedStream::open(file)?;
     let Begin { from, to, size, .. } = &stream.header;
@@ -50,7 +50,7 @@ pub fn import(context: &Context, socket: &Path, file: &Path, volume: &str) -> Re
         ),
         Some(base) => format!("apply the changes from {} to {} to volume {volume}", base.name, to.name),
     };
-    let import = Import { cluster: Cluster::new(context, socket)?, stream: &stream, volume };
+    let import = Import { cluster: Cluster::new(context, socket)?, stream: &stream, volume, copies };
     if context.dry_run {
         return import.dry_run(&context.change(&action)?);
     }
@@ -76,6 +76,8 @@ struct Import<'a> {
     stream: &'a ValidatedStream,
     /// The name of the target volume.
     volume: &'a str,
+    /// The number of replicas if the volume is created.
+    copies: u32,
 }
 
 impl Import<'_> {
@@ -98,6 +100,7 @@ impl Import<'_> {
             name: self.volume.into(),
             size: self.stream.header.size,
             chunk_bytes: 1 << self.stream.header.chunk_shift,
+            copies: self.copies,
             request_id: request_id(),
             ..Default::default()
         }

@@ -130,6 +130,7 @@ mod tests {
             waiting: Some("lease".into()),
             job: None,
             size: 0,
+            settings_revision: 0,
         }
     }
 

@@ -4,7 +4,7 @@ use crate::api::view::{
     ClusterView, DriveView, EventView, FoundView, JobView, NodeView, OrphanView, PolicyView, SnapshotView,
     SpaceView, StopImpactView, TrashView, VolumeListEntry, VolumeView, WaitFor,
 };
-use crate::state::model::{Class, Quota};
+use crate::state::model::{Class, ClassChange, Quota};
 use proto::{BranchId, ClusterId, DriveId, Generation, JobId, NodeId, ProcessNumber, RequestId, VolumeId};
 use schedule::Retention;
 use serde::{Deserialize, Serialize};
@@ -111,8 +111,8 @@ pub enum AdminRequest {
     },
     /// Renames a volume.
     VolumeRename { name: String, to: String },
-    /// Changes the replication settings of a volume.
-    VolumeClass { name: String, class: Class },
+    /// Changes settings of a volume, which may be attached.
+    VolumeSet { name: String, change: ClassChange },
     /// Deletes a volume, by default into the trash.
     VolumeDelete {
         name: String,

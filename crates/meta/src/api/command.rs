@@ -7,7 +7,7 @@
 //! New [`Op`] variants go at the end of the enum and increase [`COMMAND_FORMAT`]. Each command is written in
 //! the oldest format that supports it, which allows rolling upgrades of metad.
 
-use crate::state::model::{Class, DownCause, Fill, PolicyId, Quota};
+use crate::state::model::{Class, ClassChange, DownCause, Fill, PolicyId, Quota};
 use crate::state::settings::Setting;
 use proto::control::{ChunkChange, Corruption, SessionKind, StoredReplica, VolumeRef};
 use proto::inventory::BranchInventory;
@@ -169,8 +169,8 @@ pub enum Op {
     VolumeRename { volume: VolumeId, from: String, to: String },
     /// Grows a volume. `plan` places the added chunks.
     VolumeResize { volume: VolumeId, from: u64, to: u64, plan: Plan },
-    /// Changes the replication settings of a volume that has no guest.
-    VolumeClass { volume: VolumeId, class: Class },
+    /// Changes settings of all branches of a volume.
+    VolumeSet { volume: VolumeId, change: ClassChange },
 
     // Sessions.
     /// Opens a session with a new epoch, which fences the previous session.

@@ -8,7 +8,7 @@ pub mod admin;
 pub mod answer;
 pub mod command;
 pub mod refusal;
-mod refusal_text;
+pub(crate) mod refusal_text;
 pub mod validate;
 pub mod view;
 

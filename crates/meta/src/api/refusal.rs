@@ -104,6 +104,10 @@ pub enum AdminRefusal {
     /// Too few nodes have a drive that accepts new replicas. `need` and `have` count such nodes, `nodes`
     /// counts all nodes, and `full` counts drives that are up but accept no replicas.
     TooFewDomains { need: u8, have: u32, nodes: u32, full: u32 },
+    /// Enough nodes could hold the copies, but only `have` of them are up and a write needs `need`.
+    TooFewUp { need: u8, have: u32 },
+    /// These clones read from the volume and have more than `copies` copies.
+    ClonesNeedCopies { name: String, copies: u8, clones: Vec<String> },
     /// A planned drive became unusable before the command was applied. The request can be retried.
     PlacementOutdated,
     /// The leader changed, and the request may or may not have been executed.
@@ -256,7 +260,8 @@ impl AdminRefusal {
             AdminRefusal::NotReady { .. } => 1204,
             AdminRefusal::Shrink { .. } => 1205,
             AdminRefusal::Changed { .. } => 1206,
-            AdminRefusal::TooFewDomains { .. } => 1207,
+            AdminRefusal::TooFewDomains { .. } | AdminRefusal::TooFewUp { .. } => 1207,
+            AdminRefusal::ClonesNeedCopies { .. } => 1252,
             AdminRefusal::PlacementOutdated => 1208,
             AdminRefusal::BadCopies { .. } => 1209,
             AdminRefusal::BadMinInSync { .. } => 1210,
@@ -302,6 +307,7 @@ impl AdminRefusal {
             | AdminRefusal::HasSnapshots { .. }
             | AdminRefusal::HasClones { .. }
             | AdminRefusal::TrashedHasClones { .. }
+            | AdminRefusal::ClonesNeedCopies { .. }
             | AdminRefusal::PolicyConflict { .. }
             | AdminRefusal::PolicyInUse { .. }
             | AdminRefusal::NoMigration { .. }
@@ -318,6 +324,7 @@ impl AdminRefusal {
             | AdminRefusal::BadToken => exit::PERMISSION,
             AdminRefusal::NoCluster
             | AdminRefusal::TooFewDomains { .. }
+            | AdminRefusal::TooFewUp { .. }
             | AdminRefusal::ClusterMismatch { .. }
             | AdminRefusal::ControlVersionMismatch { .. } => exit::PRECONDITION,
             AdminRefusal::PlacementOutdated

@@ -140,6 +140,12 @@ impl AdminRefusal {
             AdminRefusal::TooFewDomains { need, have, .. } => {
                 format!("The volume needs {} with a usable drive; available: {have}", counted(need, "node"))
             }
+            AdminRefusal::TooFewUp { need, have } => {
+                format!("New replicas need {need} running nodes with a usable drive; available: {have}")
+            }
+            AdminRefusal::ClonesNeedCopies { name, copies, .. } => {
+                format!("Volume {name} has clones that need more than copies={copies}")
+            }
             AdminRefusal::PlacementOutdated => "A drive chosen for the volume is no longer usable".into(),
             AdminRefusal::BadCopies { copies, .. } => format!("Invalid number of copies: {copies}"),
             AdminRefusal::BadMinInSync { min_in_sync, .. } => format!("Invalid min_in_sync: {min_in_sync}"),
@@ -273,10 +279,16 @@ impl AdminRefusal {
             AdminRefusal::Changed { .. } => "another request changed it first".into(),
             AdminRefusal::TooFewDomains { nodes, full, .. } => {
                 format!(
-                    "the cluster has {}; a node does not count if it is down, draining or has no usable \
+                    "the cluster has {}; a node does not count if it is draining or has no usable \
                      drive; drives that are full or accept no more replicas: {full}",
                     counted(nodes, "node")
                 )
+            }
+            AdminRefusal::TooFewUp { .. } => {
+                "the volume could not be written with fewer in-sync replicas".into()
+            }
+            AdminRefusal::ClonesNeedCopies { clones, .. } => {
+                format!("these volumes have more copies and read from it: {}", abbreviate(clones))
             }
             AdminRefusal::PlacementOutdated => {
                 "the drive failed or was removed before the placement was committed".into()
@@ -435,17 +447,23 @@ impl AdminRefusal {
             AdminRefusal::Changed { name } => format!("blockctl volume show {name}"),
             AdminRefusal::TooFewDomains { have, .. } => match have {
                 0 => "add nodes and drives: blockctl drive add".into(),
-                n => format!("add nodes, or use fewer copies: --copies {n}"),
+                n => format!("add nodes, or ask for fewer copies: at most {n}"),
             },
+            AdminRefusal::TooFewUp { .. } => "start the nodes that are down; see blockctl node list".into(),
+            AdminRefusal::ClonesNeedCopies { copies, .. } => {
+                format!("blockctl volume flatten CLONE, or: blockctl volume set CLONE copies={copies}")
+            }
             AdminRefusal::PlacementOutdated => "retry the command".into(),
-            AdminRefusal::BadCopies { .. } => "--copies 3".into(),
-            AdminRefusal::BadMinInSync { .. } => "--min-in-sync 2".into(),
+            AdminRefusal::BadCopies { .. } => "choose a valid number of copies, such as 3".into(),
+            AdminRefusal::BadMinInSync { .. } => {
+                "choose a valid minimum, or omit it to get the default".into()
+            }
         }
     }
 }
 
 /// Joins the first few names, and counts the rest.
-fn abbreviate(names: &[String]) -> String {
+pub(crate) fn abbreviate(names: &[String]) -> String {
     const NAMES_SHOWN_MAX: usize = 10;
     let more = if names.len() > NAMES_SHOWN_MAX {
         format!(" and {} more", names.len() - NAMES_SHOWN_MAX)

@@ -130,6 +130,8 @@ pub struct StopImpactView {
     pub up: bool,
     /// The effects on volumes. If this is empty, the node can be stopped safely.
     pub impacts: Vec<StopImpact>,
+    /// The volumes that would continue on a single copy. They do not prevent the stop.
+    pub single_copy: Vec<String>,
     /// The volumes attached on the node. Their I/O pauses while its blockd is stopped.
     pub guests: Vec<String>,
 }
@@ -259,6 +261,10 @@ pub struct VolumeView {
     pub chunks: u32,
     /// The replication settings.
     pub class: Class,
+    /// The minimum that writes obey, which is below the class's until added replicas are in-sync.
+    pub min_in_force: u8,
+    /// For a clone, the lowest number of copies of the data that it reads from its parents.
+    pub inherited_copies: Option<u8>,
     /// Whether all replica records exist.
     pub phase: Phase,
     /// When the volume was created.

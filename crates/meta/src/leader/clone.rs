@@ -11,8 +11,7 @@ use crate::api::answer::Response;
 use crate::api::command::{Command, Op, Plan, SnapshotItem};
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::{check_copies, check_name, check_size};
-use crate::leader::planner::placement::Placer;
-use crate::leader::requests::{find_snapshot, find_volume, replicas_per_drive, too_few};
+use crate::leader::requests::{find_snapshot, find_volume};
 use crate::leader::service::{ProposalKey, Service, Token};
 use crate::state::MetaState;
 use crate::state::apply::clone::hidden_name;
@@ -225,7 +224,7 @@ impl Service {
         check_size(size)?;
         check_copies(class.copies, class.min_in_sync)?;
         let geometry = Geometry { size, chunk_shift: row.geometry.chunk_shift };
-        let plan = self.plan_like(state, branch, class.copies, geometry, prefer)?;
+        let plan = self.plan_like(state, branch, class, geometry, prefer)?;
         Ok(Op::CloneCreate { branch, generation, name: name.to_owned(), size, class, plan })
     }
 
@@ -238,32 +237,32 @@ impl Service {
     ) -> Result<Op, AdminRefusal> {
         let current_branch = state.volumes()[&volume].branch;
         let row = &state.branches()[&current_branch];
-        let (size, copies) = (state.snapshots()[&(branch, generation)].size, row.class.copies);
+        let size = state.snapshots()[&(branch, generation)].size;
         let geometry = Geometry { size, chunk_shift: row.geometry.chunk_shift };
-        let plan = self.plan_like(state, branch, copies, geometry, None)?;
+        let plan = self.plan_like(state, branch, row.class, geometry, None)?;
         Ok(Op::Rollback { volume, current_branch, branch, generation, plan, safety })
     }
 
-    /// Plans the new branch so that each chunk is on the same drives as the parent's in-sync replicas, where
-    /// those drives accept more.
+    /// Plans the new branch so that each chunk is on the same drives as the parent's replicas, where those drives
+    /// accept more. Stale replicas are followed only if the in-sync ones are too few.
     fn plan_like(
         &self,
         state: &MetaState,
         parent: BranchId,
-        copies: u8,
+        class: Class,
         geometry: Geometry,
         prefer: Option<NodeId>,
     ) -> Result<Plan, AdminRefusal> {
         let drives = |c: proto::Configuration| -> Vec<DriveId> {
-            c.members.iter().filter(|m| m.in_sync()).map(|m| m.location.drive).collect()
+            let missing = usize::from(class.copies).saturating_sub(c.in_sync_count());
+            let stale = c.members.iter().filter(|m| !m.in_sync()).take(missing);
+            c.in_sync().chain(stale).map(|m| m.location.drive).collect()
         };
         let like: Vec<Vec<DriveId>> =
             state.chunks(parent).map(|all| all.iter().map(|(_, c)| drives(c)).collect()).unwrap_or_default();
-        let candidates = self.candidates(state, replicas_per_drive(state, geometry.chunks(), copies));
-        let accepting = candidates.len();
-        let mut placer = Placer::new(candidates);
-        let plan = placer.plan_like(copies, geometry.chunks(), 1 << geometry.chunk_shift, prefer, &like);
-        plan.map_err(|few| too_few(state, copies, few, accepting))
+        self.place_new(state, class, geometry.chunks(), |placer| {
+            placer.plan_like(class.copies, geometry.chunks(), 1 << geometry.chunk_shift, prefer, &like)
+        })
     }
 
     pub(crate) fn maintain_clones(&mut self, state: &MetaState) {

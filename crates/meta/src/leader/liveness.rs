@@ -15,7 +15,7 @@ use crate::state::MetaState;
 use crate::state::apply::flapping::hold_down;
 use crate::state::model::{DownCause, Phase};
 use proto::control::{DriveStatus, SessionState, SessionStatus, WatchUpdate};
-use proto::{BranchId, DriveId, Epoch, NodeId, ProcessNumber, Span, Time};
+use proto::{BranchId, ChunkIndex, DriveId, Epoch, NodeId, ProcessNumber, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A session is released if its own node's heartbeats omit it for this long.
@@ -289,6 +289,10 @@ impl Service {
             }
             if row.is_some_and(|r| !ended && r.phase != Phase::Creating && reported.size != r.geometry.size) {
                 self.send_size(state, branch);
+            }
+            if row.is_some_and(|r| !ended && reported.settings_revision < r.settings_revision) {
+                // The response to any lookup carries the settings.
+                self.send_chunks(state, branch, &[ChunkIndex(0)]);
             }
             if !ended && row.is_some() && reported.job.map(|j| j.job) != state.running_job(branch) {
                 self.send_job(state, branch);

@@ -9,7 +9,7 @@ use crate::api::answer::Response;
 use crate::api::command::{Op, Plan, Replacement};
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::{check_chunk_shift, check_copies, check_name, check_size};
-use crate::leader::planner::placement::{Candidate, Placer, TooFewNodes};
+use crate::leader::planner::placement::{Candidate, Placer};
 use crate::leader::service::{Service, Token};
 use crate::state::MetaState;
 use crate::state::chunks::Chunks;
@@ -186,10 +186,14 @@ impl Service {
 
     /// Returns the drives that can accept `replicas` new replicas now.
     pub(crate) fn candidates(&self, state: &MetaState, replicas: u32) -> Vec<Candidate> {
-        let usable = state.drives().iter().filter(|(id, d)| {
-            let node = state.nodes().get(&d.node);
-            !state.drive_down(**id) && !d.retired && !d.mounts.is_empty() && node.is_some_and(|n| !n.drain)
-        });
+        self.drives_with_space(state, replicas, false)
+    }
+
+    /// Returns the drives in service that have space for `replicas` new replicas, among those that are `down`
+    /// or else among those that are up.
+    pub(crate) fn drives_with_space(&self, state: &MetaState, replicas: u32, down: bool) -> Vec<Candidate> {
+        let usable =
+            state.drives().iter().filter(|(id, d)| state.drive_down(**id) == down && state.is_in_service(d));
         usable
             .filter_map(|(id, d)| {
                 let (capacity, used) = self.liveness.space(d.node, *id).unwrap_or((d.capacity, 0));
@@ -268,9 +272,8 @@ impl Service {
                 check_name(&to)?;
                 command(Op::VolumeRename { volume: find_volume(state, &name)?, from: name, to })
             }
-            AdminRequest::VolumeClass { name, class } => {
-                check_copies(class.copies, class.min_in_sync)?;
-                command(Op::VolumeClass { volume: find_volume(state, &name)?, class })
+            AdminRequest::VolumeSet { name, change } => {
+                command(Op::VolumeSet { volume: find_volume(state, &name)?, change })
             }
             AdminRequest::VolumeAcceptLoss { name, reason } => {
                 command(self.accept_loss(state, name, reason)?)
@@ -326,7 +329,7 @@ impl Service {
         let plan = if state.header().cluster.is_none() || state.volume_named(&name).is_some() {
             Plan::default()
         } else {
-            self.plan(state, class.copies, geometry.chunks(), geometry.chunk_shift, prefer)?
+            self.plan(state, class, geometry.chunks(), geometry.chunk_shift, prefer)?
         };
         Ok(Op::VolumeCreate { name, geometry, class, plan })
     }
@@ -356,7 +359,10 @@ impl Service {
         let added = geometry.chunks().saturating_sub(existing);
         let plan = match added {
             0 => Plan::default(),
-            n => self.plan(state, row.class.copies, n, geometry.chunk_shift, None)?,
+            n => {
+                let class = Class { min_in_sync: row.min_in_force, ..row.class };
+                self.plan(state, class, n, geometry.chunk_shift, None)?
+            }
         };
         Ok(Op::VolumeResize { volume, from, to: size, plan })
     }
@@ -364,15 +370,14 @@ impl Service {
     fn plan(
         &self,
         state: &MetaState,
-        copies: u8,
+        class: Class,
         chunks: u32,
         chunk_shift: u8,
         prefer: Option<NodeId>,
     ) -> Result<Plan, AdminRefusal> {
-        let candidates = self.candidates(state, replicas_per_drive(state, chunks, copies));
-        let accepting = candidates.len();
-        let plan = Placer::new(candidates).plan(copies, chunks, 1 << chunk_shift, prefer);
-        plan.map_err(|few| too_few(state, copies, few, accepting))
+        self.place_new(state, class, chunks, |placer| {
+            placer.plan(class.copies, chunks, 1 << chunk_shift, prefer)
+        })
     }
 
     /// Tells the guest's node to make its clients reconnect. Returns true if that was sent or there is no
@@ -544,29 +549,10 @@ fn snapshot_command(state: &MetaState, request: AdminRequest) -> Result<Op, Admi
     }
 }
 
-/// Builds the refusal for a failed placement. `accepting` is the number of drives that accept new replicas.
-pub(crate) fn too_few(state: &MetaState, copies: u8, few: TooFewNodes, accepting: usize) -> AdminRefusal {
-    let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-    let usable = state.drives().keys().filter(|d| !state.drive_down(**d)).count();
-    AdminRefusal::TooFewDomains {
-        need: copies,
-        have: few.have,
-        nodes: count(state.nodes().len()),
-        full: count(usable.saturating_sub(accepting)),
-    }
-}
-
 /// The result of handling an administrative request: an immediate response, or a command to propose.
 enum Decided {
     Answer(AdminResponse),
     Command(Op),
-}
-
-/// Returns how many replicas of a new branch each drive gets if they are spread evenly. A drive that gets
-/// more than it can hold refuses them, and they are then relocated.
-pub(crate) fn replicas_per_drive(state: &MetaState, chunks: u32, copies: u8) -> u32 {
-    let drives = state.drives().len().max(1) as u64;
-    u32::try_from((u64::from(chunks) * u64::from(copies)).div_ceil(drives)).unwrap_or(u32::MAX)
 }
 
 /// Returns the nodes and zones of the given drives.

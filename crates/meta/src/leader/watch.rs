@@ -318,7 +318,7 @@ impl Service {
         self.notify(node, WatchUpdate::Scrub { period });
     }
 
-    fn send_chunks(&mut self, state: &MetaState, branch: BranchId, chunks: &[ChunkIndex]) {
+    pub(crate) fn send_chunks(&mut self, state: &MetaState, branch: BranchId, chunks: &[ChunkIndex]) {
         let Some(session) = state.branches().get(&branch).and_then(|b| b.session) else { return };
         for batch in chunks.chunks(CHUNKS_BATCH) {
             self.notify(session.node, WatchUpdate::ChunksChanged { branch, chunks: batch.to_vec() });

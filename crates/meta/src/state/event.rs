@@ -62,7 +62,7 @@ pub enum EventKind {
     VolumeDeleted { name: String, forced: Option<String> },
     VolumeRenamed { from: String, to: String },
     VolumeResized { name: String, from: u64, to: u64 },
-    VolumeClassChanged { name: String },
+    VolumeClassChanged { name: String, copies: u8, min_in_sync: u8 },
     Attached { name: String, node: String, epoch: Epoch, kind: SessionKind, forced: bool },
     Detached { name: String, epoch: Epoch, clean: bool },
     Released { name: String, epoch: Epoch },
@@ -270,8 +270,8 @@ impl fmt::Display for EventKind {
             EventKind::LossAccepted { name, reason } => {
                 write!(f, "Accepted the possible loss of unflushed writes on volume {name}: {reason}")
             }
-            EventKind::VolumeClassChanged { name } => {
-                write!(f, "Changed the replication settings of volume {name}")
+            EventKind::VolumeClassChanged { name, copies, min_in_sync } => {
+                write!(f, "Set volume {name} to copies={copies} min-in-sync={min_in_sync}")
             }
             EventKind::MigrationAllowed { name, from, to, force: None } => {
                 write!(f, "Allowed migration of volume {name} from node {from} to node {to}")

@@ -3,8 +3,8 @@
 //! Rows are stored with postcard, which encodes by position, so fields and variants must never be reordered.
 //! All fields that end in `_ms` and denote a point in time are Unix milliseconds.
 
-use proto::control::SessionKind;
-use proto::limits::{COPIES_DEFAULT, MIN_IN_SYNC_DEFAULT};
+use proto::control::{SessionKind, SessionSettings};
+use proto::limits::{COPIES_DEFAULT, min_in_sync_default};
 use proto::{
     BranchId, ClusterId, DriveId, Epoch, Generation, Geometry, Level, LogIndex, MountId, NodeId,
     ProcessNumber, VolumeId,
@@ -156,11 +156,30 @@ impl Class {
     pub fn of_copies(copies: u8) -> Class {
         Class {
             copies,
-            min_in_sync: MIN_IN_SYNC_DEFAULT.min(copies),
+            min_in_sync: min_in_sync_default(copies),
             wait_when_degraded: true,
             write_through: false,
         }
     }
+
+    /// Returns the settings after `change`. Unless the change sets `min_in_sync`, a default value follows the
+    /// number of copies, and any other value is kept as far as it fits.
+    #[must_use]
+    pub fn with(self, change: ClassChange) -> Class {
+        let copies = change.copies.unwrap_or(self.copies);
+        let is_default = self.min_in_sync == min_in_sync_default(self.copies);
+        let implied = if is_default { min_in_sync_default(copies) } else { self.min_in_sync.min(copies) };
+        Class { copies, min_in_sync: change.min_in_sync.unwrap_or(implied), ..self }
+    }
+}
+
+/// A change of some fields of a [`Class`]. `None` leaves a field to [`Class::with`].
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
+pub struct ClassChange {
+    /// The new number of replicas of each chunk.
+    pub copies: Option<u8>,
+    /// The new minimum of in-sync replicas for a write.
+    pub min_in_sync: Option<u8>,
 }
 
 /// A volume: a name that points at a branch.
@@ -296,6 +315,11 @@ pub struct Branch {
     pub parent_linked: bool,
     /// Replication settings.
     pub class: Class,
+    /// The `min_in_sync` that writes obey. It stays below a raised `class.min_in_sync` until every chunk has
+    /// that many in-sync replicas, so that writes continue while the new replicas are filled.
+    pub min_in_force: u8,
+    /// Counts the changes of `class` and `min_in_force`.
+    pub settings_revision: u32,
     /// Whether the replica records exist yet.
     pub phase: Phase,
     /// Sequence number of the latest placement. It increases when chunks are added or relocated before their
@@ -351,6 +375,8 @@ impl Branch {
             parent: None,
             parent_linked: false,
             class,
+            min_in_force: class.min_in_sync,
+            settings_revision: 0,
             phase: Phase::Creating,
             placement: 1,
             placement_first: 0,
@@ -365,6 +391,13 @@ impl Branch {
             migration: None,
             reserved_for: None,
         }
+    }
+
+    /// Returns the settings that the branch's session must apply.
+    pub fn session_settings(&self) -> SessionSettings {
+        let Class { copies, wait_when_degraded, write_through, .. } = self.class;
+        let (revision, min_in_sync) = (self.settings_revision, self.min_in_force);
+        SessionSettings { revision, copies, min_in_sync, wait_when_degraded, write_through }
     }
 
     /// Returns whether an aborted seal left `generation` unsealed, although it is no longer the head.

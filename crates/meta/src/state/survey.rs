@@ -27,6 +27,8 @@ pub(crate) struct Survey {
     pub(crate) degraded: u32,
     /// Chunks with fewer than `min_in_sync` usable replicas, which cannot be written.
     pub(crate) below_min: u32,
+    /// Chunks that should have several copies, but are written on the only usable one.
+    pub(crate) single: u32,
     /// Chunks with no usable replica, which cannot be read.
     pub(crate) unavailable: u32,
     /// Chunks that would become unreadable or unwritable if one more node failed.
@@ -46,7 +48,7 @@ impl MetaState {
         let mut survey = Survey { min_usable: copies, ..Survey::default() };
         // The replicas needed after a node failure: `min_in_sync` if the class has a copy to spare, and at
         // least one.
-        let need = row.class.min_in_sync.min(copies.saturating_sub(1)).max(1);
+        let need = row.min_in_force.min(copies.saturating_sub(1)).max(1);
         if copies == 1 {
             survey.fragile = chunks.count();
         }
@@ -57,7 +59,7 @@ impl MetaState {
                 continue;
             }
             for (_, config) in chunks.page(page).into_iter().filter(|(_, config)| config.number.0 > 0) {
-                self.survey_chunk(&mut survey, &config, copies, row.class.min_in_sync, need);
+                self.survey_chunk(&mut survey, &config, copies, row.min_in_force, need);
             }
         }
         survey
@@ -88,6 +90,7 @@ impl MetaState {
         let after_loss = good.saturating_sub(1);
         survey.degraded += u32::from(good < copies);
         survey.below_min += u32::from(good < min);
+        survey.single += u32::from(good == 1 && min == 1 && copies > 1);
         survey.unavailable += u32::from(good == 0);
         survey.fragile += u32::from(after_loss < need && copies > 1);
         survey.min_usable = survey.min_usable.min(good);

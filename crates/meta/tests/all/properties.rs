@@ -145,9 +145,9 @@ impl CommandBuilder<'_> {
                 force: (self.n[2].is_multiple_of(2)).then(|| "test".into()),
                 with_snapshots: self.n[3].is_multiple_of(2),
             },
-            _ => Op::VolumeClass {
+            _ => Op::VolumeSet {
                 volume: self.volume(),
-                class: Class::of_copies(u8::try_from(self.n[2] % 3 + 2).expect("the count fits")),
+                change: meta::ClassChange { copies: u8::try_from(self.n[2] % 3 + 2).ok(), min_in_sync: None },
             },
         })
     }

@@ -18,7 +18,7 @@ use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, Done, ErrorDetail};
 use daemon::wall_ms;
 use meta::admin::ShrinkOptions;
-use meta::{AdminRefusal, AdminRequest, AdminResponse, Class};
+use meta::{AdminRefusal, AdminRequest, AdminResponse, Class, ClassChange};
 use proto::{BranchId, ChunkIndex, ClusterId, DriveId, JobId, NodeId, exit};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -485,6 +485,12 @@ impl ClusterService for ClusterRpc {
         self.perform(&args.request_id, AdminRequest::VolumeRename { name: args.name, to: args.to }).await
     }
 
+    async fn set_volume(&self, request: Request<v1::SetVolumeRequest>) -> RpcResult<Done> {
+        let args = request.into_inner();
+        let op = AdminRequest::VolumeSet { change: class_change(&args)?, name: args.name };
+        self.perform(&args.request_id, op).await
+    }
+
     async fn migrate_volume(
         &self,
         request: Request<v1::MigrateVolumeRequest>,
@@ -721,6 +727,18 @@ pub fn class(args: &v1::CreateVolumeRequest) -> Result<Class, Status> {
     class.write_through = args.write_through;
     class.wait_when_degraded = !args.fail_when_degraded;
     Ok(class)
+}
+
+/// Narrows the numbers of a `SetVolume` request. The state machine checks their ranges.
+fn class_change(args: &v1::SetVolumeRequest) -> Result<ClassChange, Status> {
+    let max = proto::limits::COPIES_MAX;
+    let copies = |n| u8::try_from(n).map_err(|_| refused(&AdminRefusal::BadCopies { copies: n, max }));
+    let minimum =
+        |n| u8::try_from(n).map_err(|_| refused(&AdminRefusal::BadMinInSync { min_in_sync: n, copies: max }));
+    Ok(ClassChange {
+        copies: args.copies.map(copies).transpose()?,
+        min_in_sync: args.min_in_sync.map(minimum).transpose()?,
+    })
 }
 
 #[cfg(test)]

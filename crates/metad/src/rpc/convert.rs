@@ -116,6 +116,7 @@ pub fn stop(view: StopImpactView, metads: Vec<u64>) -> v1::StopCheck {
         ok: view.impacts.is_empty() && metads.is_empty(),
         losses: view.impacts.into_iter().map(loss).collect(),
         guests: view.guests,
+        single_copy: view.single_copy,
         metads,
     }
 }
@@ -210,6 +211,8 @@ pub fn volume(view: VolumeView) -> v1::Volume {
         chunks: view.chunks,
         copies: view.class.copies.into(),
         min_in_sync: view.class.min_in_sync.into(),
+        min_in_force: view.min_in_force.into(),
+        inherited_copies: view.inherited_copies.map(u32::from),
         write_through: view.class.write_through,
         wait_when_degraded: view.class.wait_when_degraded,
         state: view.state,

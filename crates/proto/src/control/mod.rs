@@ -169,6 +169,8 @@ pub struct SessionStatus {
     pub job: Option<JobStatus>,
     /// The volume size that the guest sees, in bytes.
     pub size: u64,
+    /// The revision of the session's [`SessionSettings`].
+    pub settings_revision: u32,
 }
 
 /// A job that metad assigns to a session.
@@ -488,6 +490,21 @@ impl MetaRequest {
     }
 }
 
+/// The settings of a volume that its session applies. They can change while the session runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SessionSettings {
+    /// Increases with every change. A session ignores settings that are not newer than its own.
+    pub revision: u32,
+    /// The target number of replicas per chunk.
+    pub copies: u8,
+    /// The minimum number of in-sync replicas that a write needs.
+    pub min_in_sync: u8,
+    /// Whether writes wait, rather than fail, while fewer than `min_in_sync` replicas are in-sync.
+    pub wait_when_degraded: bool,
+    /// Whether every write is flushed before it is acknowledged.
+    pub write_through: bool,
+}
+
 /// Everything that a new session needs to start.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Attached {
@@ -515,14 +532,8 @@ pub struct Attached {
     pub origin: Option<(BranchId, Generation)>,
     /// The job that is running as of `views.index`.
     pub job: Option<JobAssignment>,
-    /// The minimum number of in-sync replicas that a write needs.
-    pub min_in_sync: u8,
-    /// Whether writes wait, rather than fail, while fewer than `min_in_sync` replicas are in-sync.
-    pub wait_when_degraded: bool,
-    /// Whether every write is flushed before it is acknowledged.
-    pub write_through: bool,
-    /// The target number of replicas per chunk.
-    pub copies: u8,
+    /// The volume's settings as of the attach's log entry.
+    pub settings: SessionSettings,
     /// The configuration of each chunk as of the attach's log entry, by chunk index. Number 0 means that the
     /// chunk is placed but its records are not created yet.
     pub configurations: Vec<Configuration>,
@@ -658,6 +669,9 @@ pub enum MetaResponse {
         down: Vec<DriveId>,
         /// As in [`Attached`]. It reaches a session that was already waiting for the operator's decision.
         loss_accepted: bool,
+        /// The settings in force. They accompany the configurations, so that a session never applies an
+        /// outdated `min_in_sync` to a newer configuration.
+        settings: SessionSettings,
     },
     /// The response to [`MetaRequest::Created`].
     Created {

@@ -93,8 +93,10 @@ impl Request {
         };
         let end = offset.checked_add(len).filter(|&end| len > 0 && end <= cx.geometry.size);
         let end = end.ok_or(GuestError::Invalid)?;
-        let (fua, is_discard) =
-            (fua || (op.writes() && cx.attached.write_through), matches!(op, GuestOp::Discard { .. }));
+        let (fua, is_discard) = (
+            fua || (op.writes() && cx.attached.settings.write_through),
+            matches!(op, GuestOp::Discard { .. }),
+        );
         let first_block = offset / BLOCK as u64;
         let data = match op {
             GuestOp::Write { data, .. }
@@ -375,7 +377,7 @@ impl Requests {
             let chunks = cx.geometry.locate(bytes.start).0.0..=cx.geometry.locate(bytes.end - 1).0.0;
             let degraded = chunks.map(ChunkIndex).find(|&chunk| !cx.meets_minimum(chunk, counted(chunk)));
             let decided = degraded.is_some_and(|chunk| cx.members[chunk].proposal.is_none());
-            if decided && !cx.attached.wait_when_degraded {
+            if decided && !cx.attached.settings.wait_when_degraded {
                 return Err(GuestError::Io);
             }
             if degraded.is_some() || (op.request().is_some() && self.overlaps_parked(&bytes)) {
@@ -486,8 +488,10 @@ impl Requests {
         let mut flushes = std::mem::take(&mut self.flushes);
         flushes.retain(|flush| {
             // `min_in_sync` applies to a FUA request until it completes, and a replica may have been dropped.
-            let too_few = flush.chunks.iter().flatten().any(|&chunk| cx.is_below_minimum(chunk));
-            let blocked = too_few && cx.attached.wait_when_degraded;
+            let chunks = || flush.chunks.iter().flatten().copied();
+            let too_few = chunks().any(|chunk| cx.is_below_minimum(chunk));
+            let undecided = || chunks().any(|chunk| cx.members[chunk].proposal.is_some());
+            let blocked = too_few && (cx.attached.settings.wait_when_degraded || undecided());
             if blocked || !is_flushed(cx, flush.up_to, flush.chunks.as_deref()) {
                 return true;
             }

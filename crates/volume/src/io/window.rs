@@ -466,5 +466,7 @@ impl WriteWindow {
 
 /// Whether writes to the chunk fail, as opposed to waiting, because too few replicas are in sync.
 fn fails_writes(cx: &Context, chunk: ChunkIndex) -> bool {
-    !cx.attached.wait_when_degraded && cx.members[chunk].proposal.is_none() && cx.is_below_minimum(chunk)
+    !cx.attached.settings.wait_when_degraded
+        && cx.members[chunk].proposal.is_none()
+        && cx.is_below_minimum(chunk)
 }

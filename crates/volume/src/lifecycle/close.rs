@@ -80,8 +80,8 @@ impl Closer {
         let idle = cx.now.since(self.idle_since?);
         let may_return =
             |drive| cx.peers.is_reachable(drive) || (idle < UNREACHABLE_TIMEOUT && !cx.peers.is_down(drive));
-        let work_left =
-            cx.members.can_heal(cx.attached.copies, may_return) || chunks_in_doubt(cx).next().is_some();
+        let work_left = cx.members.can_heal(cx.attached.settings.copies, may_return)
+            || chunks_in_doubt(cx).next().is_some();
         if !work_left && idle >= IDLE_TIMEOUT { self.close(cx) } else { None }
     }
 

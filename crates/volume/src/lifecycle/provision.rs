@@ -3,7 +3,8 @@
 //!
 //! metad chooses a *placement* for the new chunks. The session has every drive create and flush its replica
 //! records, in batches per drive, and then reports which drives failed. metad either commits the placement or
-//! responds with another one that avoids those drives.
+//! responds with another one that avoids those drives. If there is no other, it commits the failed replicas as
+//! stale, and a resync creates them later. The session does not wait for a drive that metad considers down.
 //!
 //! Invariant: the guest sees a larger size only after every new chunk is committed and every required drive
 //! has recorded that size. If metad's data were lost, the drives of the old chunks would otherwise restore
@@ -130,7 +131,8 @@ impl Provisioner {
         for (&drive, records) in
             creation.drives.iter_mut().filter(|(_, records)| !records.remaining.is_empty())
         {
-            records.failed |= timed_out || cx.peers[drive].failed;
+            let absent = cx.peers.is_down(drive) && !cx.peers.is_reachable(drive);
+            records.failed |= timed_out || absent || cx.peers[drive].failed;
             if !records.failed && !records.in_flight && cx.peers.is_reachable(drive) {
                 records.in_flight = true;
                 let chunks = records.remaining.iter().take(RECORD_BATCH).cloned().collect();

@@ -4,7 +4,7 @@
 //! symptom: the drive is disconnected, overdue, slow or in doubt, or has reported a failure. The evidence
 //! shows that the fault is not the session's own: a majority of the copies still responds, or metad considers
 //! the drive down as well. Without this rule, a session that is cut off together with one replica would drop
-//! all others.
+//! all others. Two copies have no majority, so a third node breaks the tie if metad does not.
 //!
 //! The detector owns the timeouts and latency statistics, and is the only part that marks a drive as overdue.
 //! Time during which the session's own process was suspended is never held against a drive. Neither is a
@@ -20,7 +20,7 @@ use crate::recovery::fence::Recovery;
 use crate::recovery::resync::{AttemptId, Resync};
 use crate::rpc::{Call, Purpose, Token};
 use proto::control::ChangeCause;
-use proto::limits::{LEASE_EXPIRY_WAIT, RECONNECT_GRACE, RESPONSE_TIMEOUT};
+use proto::limits::{LEASE_EXPIRY_WAIT, RECONNECT_GRACE, RESPONSE_TIMEOUT, TIE_BREAK_AFTER};
 use proto::message::Request;
 use proto::{ChunkIndex, DriveId, MemberState, NodeId, Span, Time};
 use std::collections::VecDeque;
@@ -63,6 +63,8 @@ struct DriveHealth {
     /// Number of consecutive connections that ended with a timed-out request.
     silent_connections: u8,
     pinged_at: Time,
+    /// Since when the drive has been unreachable or overdue.
+    silent_since: Option<Time>,
 }
 
 /// The timeouts that one tick found.
@@ -308,6 +310,10 @@ impl FailureDetector {
         let settled = cx.now.since(self.resumed_at) >= RECONNECT_GRACE;
         let may_drop = settled && (Phase::Fencing..Phase::Detaching).contains(&cx.phase);
         self.lacks_evidence &= !may_drop;
+        for drive in cx.peers.drives() {
+            let since = &mut self.drives[drive].silent_since;
+            *since = (!cx.peers.is_responsive(drive)).then(|| since.unwrap_or(cx.now));
+        }
         may_drop
     }
 
@@ -326,7 +332,7 @@ impl FailureDetector {
     ) -> Option<Change> {
         let slot = cx.members[chunk].in_sync_on(drive).filter(|_| cx.members[chunk].proposal.is_none())?.slot;
         let cause = self.cause(cx, recovery, chunk, slot)?;
-        let Some(only_if_down) = evidence(cx, recovery, &cx.members[chunk], slot, cause) else {
+        let Some(only_if_down) = self.evidence(cx, recovery, &cx.members[chunk], slot, cause) else {
             self.lacks_evidence = true;
             // The response includes metad's list of down drives, which may supply the evidence.
             if cx.now >= cx.members.look_up_after {
@@ -342,21 +348,39 @@ impl FailureDetector {
     pub fn revalidate(&self, cx: &mut Context, recovery: &Recovery, chunk: ChunkIndex) -> bool {
         let Some(proposal) = &cx.members[chunk].proposal else { return false };
         let (slot, change) = (proposal.subject, &proposal.change);
-        let is_drop = !matches!(change.cause, ChangeCause::Promoted(_) | ChangeCause::Removed);
-        if proposal.tries == 0 || proposal.withdrawn || !is_drop {
+        if proposal.tries == 0 || proposal.withdrawn || matches!(change.cause, ChangeCause::Promoted(_)) {
             return true;
+        }
+        // If the number of copies has been raised since, metad would refuse the removal forever.
+        if change.cause == ChangeCause::Removed {
+            return cx.can_remove_leaving(chunk);
         }
         // A drive that comes back after reporting a failure has still lost data.
         let Some(cause) = self.cause(cx, recovery, chunk, slot) else {
             return change.cause == ChangeCause::Reported;
         };
         // If the drop relied on metad considering the drive down, metad would now refuse it forever.
-        let Some(only_if_down) = evidence(cx, recovery, &cx.members[chunk], slot, cause) else {
+        let Some(only_if_down) = self.evidence(cx, recovery, &cx.members[chunk], slot, cause) else {
             return change.only_if_down.is_empty();
         };
         let change = &mut cx.members.proposal_mut(chunk).expect("checked above").change;
         (change.cause, change.only_if_down) = (cause, only_if_down);
         true
+    }
+
+    /// Looks for evidence that justifies dropping a replica.
+    fn evidence(
+        &self,
+        cx: &Context,
+        recovery: &Recovery,
+        chunk: &Chunk,
+        slot: Slot,
+        cause: ChangeCause,
+    ) -> Evidence {
+        let silent_since = self.drives[chunk[slot].drive].silent_since;
+        let long_silent =
+            silent_since.is_some_and(|t| cx.now.since(t.max(self.resumed_at)) >= TIE_BREAK_AFTER);
+        evidence(cx, recovery, chunk, slot, cause, long_silent)
     }
 
     /// Returns true once some chunk has had only replicas in doubt reachable for `ALL_IN_DOUBT_TIMEOUT`.
@@ -409,8 +433,15 @@ pub(crate) fn chunks_in_doubt(cx: &Context) -> impl Iterator<Item = &Chunk> {
 /// valid.
 type Evidence = Option<Vec<DriveId>>;
 
-/// Looks for evidence that justifies dropping a replica.
-fn evidence(cx: &Context, recovery: &Recovery, chunk: &Chunk, slot: Slot, cause: ChangeCause) -> Evidence {
+/// Weighs the witnesses against a replica. `long_silent` means that it has not responded for `TIE_BREAK_AFTER`.
+fn evidence(
+    cx: &Context,
+    recovery: &Recovery,
+    chunk: &Chunk,
+    slot: Slot,
+    cause: ChangeCause,
+    long_silent: bool,
+) -> Evidence {
     let (suspect, others) = (&chunk[slot], chunk.intersection - SlotSet::of(slot));
     if cx.bugs.has(|b| b.drop_without_evidence) {
         return (!others.is_empty()).then(Vec::new);
@@ -423,16 +454,30 @@ fn evidence(cx: &Context, recovery: &Recovery, chunk: &Chunk, slot: Slot, cause:
             && (accept_doubt || !cx.peers.is_in_doubt(replica))
             && (cx.is_serving() || recovery.report(replica.drive).is_some())
     }));
+    let copies = u32::from(cx.attached.settings.copies);
     match cause {
-        _ if witnesses > u32::from(cx.attached.copies) / 2 => Some(vec![]),
+        _ if witnesses > copies / 2 => Some(vec![]),
         ChangeCause::InDoubt | ChangeCause::Reported if witnesses >= 1 => Some(vec![]),
         ChangeCause::Disconnected | ChangeCause::Timeout
             if witnesses >= 1 && cx.peers.is_down(suspect.drive) =>
         {
             Some(vec![suspect.location.drive])
         }
+        ChangeCause::Disconnected | ChangeCause::Timeout
+            if witnesses * 2 == copies && long_silent && wins_tie(cx, chunk, others) =>
+        {
+            Some(vec![])
+        }
         _ => None,
     }
+}
+
+/// Whether the session's half of the copies may continue without the other half. That takes a connection to a
+/// node without an in-sync replica, and that metad considers none of the `remaining` replicas down.
+fn wins_tie(cx: &Context, chunk: &Chunk, remaining: SlotSet) -> bool {
+    let is_neutral = |node: &NodeIx| chunk.replicas(chunk.in_sync).all(|r| cx.peers[r.drive].node != *node);
+    cx.peers.nodes().filter(is_neutral).any(|node| cx.peers[node].connection.is_some())
+        && !chunk.replicas(remaining).any(|replica| cx.peers.is_down(replica.drive))
 }
 
 /// Takes a timed-out call out of the table if it can be repeated on another drive or is no longer needed.

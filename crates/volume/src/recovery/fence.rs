@@ -153,7 +153,7 @@ impl Recovery {
         let sound =
             chunk.select(chunk.required, |other| self.reported_sound(other.drive) && !other.deficient);
         self.report(replica.drive).is_some_and(|report| report.in_doubt)
-            && chunk.node_count(sound) > u32::from(cx.attached.copies) / 2
+            && chunk.node_count(sound) > u32::from(cx.attached.settings.copies) / 2
             && !cx.bugs.has(|b| b.trust_flushes_in_doubt)
     }
 

@@ -277,9 +277,10 @@ impl Resync {
         if members.proposal.is_some() || self.attempts.contains_key(&chunk) {
             return None;
         }
-        if members.is_fully_replicated(cx.attached.copies) {
+        if members.is_fully_replicated(cx.attached.settings.copies) {
             let slot = members.in_state(MemberState::Leaving).next()?.slot;
-            return Some(Change { slot, state: None, cause: ChangeCause::Removed, only_if_down: vec![] });
+            let removal = Change { slot, state: None, cause: ChangeCause::Removed, only_if_down: vec![] };
+            return cx.can_remove_leaving(chunk).then_some(removal);
         }
         // A drive that is down, overdue or recently slow may fail again. It is used only if writes wait for
         // it.

@@ -285,6 +285,6 @@ impl Session {
             || cx.is_maintenance()
             || cx.has_unsent_watermarks()
             || self.detector.has_symptoms(cx)
-            || cx.members.can_heal(cx.attached.copies, |drive| cx.peers.is_reachable(drive))
+            || cx.members.can_heal(cx.attached.settings.copies, |drive| cx.peers.is_reachable(drive))
     }
 }

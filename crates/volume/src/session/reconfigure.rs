@@ -7,18 +7,45 @@ use super::Session;
 use crate::context::{Context, Phase};
 use crate::event::{CloseReason, Leases, Notice};
 use crate::index::DriveIx;
+use crate::membership::chunk::Chunk;
 use crate::membership::failure_detector::abandon_call;
 use crate::membership::{Change, METAD_BATCH};
 use crate::recovery::resync::{Action, Attempt, AttemptId, Step, end_doubt_if_resynced};
 use crate::rpc::{MetaPurpose, Token};
-use proto::control::{ChangeCause, MetaRequest, MetaResponse};
+use proto::control::{ChangeCause, MetaRequest, MetaResponse, SessionSettings};
 use proto::{ChunkIndex, Configuration, Refusal};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of replicas dropped in one round, by drive and by the rank of the cause.
 type Dropped = BTreeMap<(DriveIx, Option<usize>), (u32, ChangeCause)>;
 
 impl Session {
+    /// Applies the settings and configurations of one response from metad, as far as they are new.
+    pub(super) fn reconfigure(
+        &mut self,
+        settings: SessionSettings,
+        chunks: Vec<(ChunkIndex, Configuration)>,
+    ) {
+        // The settings come first, so that no write completes on a smaller set under an outdated minimum.
+        let settings_changed = settings.revision > self.cx.attached.settings.revision;
+        if settings_changed {
+            self.cx.attached.settings = settings;
+        }
+        for (chunk, configuration) in chunks {
+            let is_newer = |known: &Chunk| configuration.number > known.number;
+            if self.cx.members.get(chunk).map_or(chunk == self.cx.members.end(), is_newer) {
+                self.adopt(chunk, &configuration);
+            }
+        }
+        if settings_changed {
+            // A lower minimum releases the writes that were waiting for replicas.
+            let waiting: BTreeSet<ChunkIndex> = self.window.iter().map(|(_, write)| write.chunk()).collect();
+            waiting.into_iter().for_each(|chunk| self.settle_chunk(chunk));
+            self.unpark();
+            self.cx.flush_dirty = true;
+        }
+    }
+
     /// Switches to a configuration that metad has committed.
     pub(super) fn adopt(&mut self, chunk: ChunkIndex, configuration: &Configuration) {
         let cx = &mut self.cx;

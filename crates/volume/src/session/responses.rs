@@ -11,7 +11,6 @@ use crate::index::{DriveIx, Slot};
 use crate::io::credits::ProbeResponse;
 use crate::io::reads::{ReadData, Segment};
 use crate::io::verify::Hashes;
-use crate::membership::chunk::Chunk;
 use crate::recovery::fence::fence_refused;
 use crate::request::GuestError;
 use crate::rpc::{Call, MetaPurpose, Purpose, Token};
@@ -307,16 +306,10 @@ impl Session {
                 return self.end(CloseReason::Fenced);
             }
             MetaResponse::Refused(MetaRefusal::OldEpoch { .. }) => return self.end(CloseReason::Fenced),
-            MetaResponse::Configurations { chunks, down, loss_accepted, .. } => {
+            MetaResponse::Configurations { chunks, down, loss_accepted, settings, .. } => {
                 self.cx.attached.loss_accepted |= loss_accepted;
                 self.cx.peers.set_down(now, &down);
-                for (chunk, configuration) in chunks {
-                    let known = self.cx.members.get(chunk);
-                    let is_newer = |known: &Chunk| configuration.number > known.number;
-                    if known.map_or(chunk == self.cx.members.end(), is_newer) {
-                        self.adopt(chunk, &configuration);
-                    }
-                }
+                self.reconfigure(settings, chunks);
             }
             MetaResponse::Created { configurations, placement } => {
                 return self.placement_decided(configurations, placement);

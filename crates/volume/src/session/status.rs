@@ -6,10 +6,10 @@ use crate::context::{Context, Phase};
 use crate::event::{Leases, Notice, WaitReason};
 use crate::index::{DriveIx, SlotSet};
 use crate::membership::chunk::Replica;
-use proto::control::{SessionKind, SessionState, SessionStatus};
+use proto::control::{SessionKind, SessionSettings, SessionState, SessionStatus};
 use proto::{
-    BlockRange, BranchId, ChunkIndex, Configuration, DriveId, Epoch, Generation, Geometry, ReplicaLocation,
-    Span, Time, Version, Watermarks,
+    BlockRange, BranchId, ChunkIndex, Configuration, DriveId, Epoch, Generation, Geometry, NodeId,
+    ReplicaLocation, Span, Time, Version, Watermarks,
 };
 
 /// Waits that are part of normal operation are reported only once they have lasted this long.
@@ -97,6 +97,7 @@ impl Session {
             waiting: self.wait_reasons().next().map(|reason| reason.code().to_string()),
             job: self.jobs.status(cx, self.parents.as_ref()),
             size: cx.geometry.size,
+            settings_revision: cx.attached.settings.revision,
         }
     }
 
@@ -128,6 +129,16 @@ impl Session {
     /// The volume's size and chunk size as the guest sees them. A growth in progress is not included.
     pub fn geometry(&self) -> Geometry {
         self.cx.geometry
+    }
+
+    /// The volume's settings, as last received from metad.
+    pub fn settings(&self) -> SessionSettings {
+        self.cx.attached.settings
+    }
+
+    /// Whether the session has a connection to the node, which may be its own.
+    pub fn is_connected(&self, node: NodeId) -> bool {
+        self.cx.peers.is_connected(node)
     }
 
     /// The generation that new writes belong to.

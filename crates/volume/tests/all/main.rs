@@ -1,11 +1,12 @@
 //! Integration tests of the `volume` crate. They form one binary, so that their shared code is compiled once.
 //!
-//! Start with `world`, the model cluster in which the sessions run. `io`, `membership`, `lifecycle`,
+//! Start with `world`, the model cluster in which the sessions run. `io`, `membership`, `copies`, `lifecycle`,
 //! `drives`, `seals`, `clones`, `flatten`, `growth` and `shrink` test one rule at a time. `random_walk` and
 //! `exhaustive` search for violations of the invariants. `snapshot_reader` has a smaller model of its own.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod clones;
+mod copies;
 mod drives;
 mod exhaustive;
 mod flatten;

@@ -229,7 +229,7 @@ fn a_write_that_spans_two_chunks_waits_for_both() {
 #[test]
 fn writes_fail_below_min_in_sync_if_the_class_does_not_wait() {
     let mut metad = Metad::with_chunks(1);
-    metad.attached.wait_when_degraded = false;
+    metad.attached.settings.wait_when_degraded = false;
     let mut world = serving_world_with(metad, 3);
     world.set_down_drives(vec![DriveId(20), DriveId(30)]);
     world.crash(NodeId(2), false);

@@ -329,7 +329,13 @@ impl World {
             MetaRequest::Chunks { branch, epoch, chunks } => {
                 assert_eq!(epoch, READER_EPOCH);
                 let chunks = chunks.iter().map(|c| (*c, self.places[&(branch, c.0)].clone())).collect();
-                MetaResponse::Configurations { epoch: Epoch(9), chunks, down: vec![], loss_accepted: false }
+                MetaResponse::Configurations {
+                    epoch: Epoch(9),
+                    chunks,
+                    down: vec![],
+                    loss_accepted: false,
+                    settings: Default::default(),
+                }
             }
             MetaRequest::Snapshot { volume, snapshot } => {
                 assert_eq!((volume.as_str(), snapshot.as_str()), ("v", "s"));

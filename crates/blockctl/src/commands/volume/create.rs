@@ -14,7 +14,7 @@ use serde_json::json;
 /// The options that `create` and `clone` share.
 #[derive(clap::Args, Debug)]
 struct ReplicaOptions {
-    /// Minimum number of in-sync replicas that a write needs [default: 2, or 1 with `--copies 1`]
+    /// Minimum number of in-sync replicas that a write needs [default: 2, or 1 with up to two copies]
     #[arg(long, value_name = "N")]
     min_in_sync: Option<u32>,
     /// Make every write durable before acknowledging it.

@@ -3,6 +3,7 @@
 mod create;
 mod resize;
 mod salvage;
+mod set;
 mod show;
 pub mod space;
 mod trash;
@@ -28,6 +29,7 @@ pub enum Command {
     List(show::List),
     Show(show::Show),
     Wait(wait::Wait),
+    Set(set::Set),
     Resize(resize::Resize),
     Rename(Rename),
     Migrate(Migrate),
@@ -52,6 +54,7 @@ impl Command {
             Command::List(args) => block_on(args.run(context)),
             Command::Show(args) => block_on(args.run(context)),
             Command::Wait(args) => block_on(args.run(context)),
+            Command::Set(args) => block_on(args.run(context)),
             Command::Resize(args) => block_on(args.run(context)),
             Command::Rename(args) => block_on(args.run(context)),
             Command::Migrate(args) => block_on(args.run(context)),

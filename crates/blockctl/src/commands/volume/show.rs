@@ -143,17 +143,27 @@ pub fn fault_text(fault: &v1::Fault) -> String {
     format!("{location}{}{since}; {}", fault.reason, fault.action)
 }
 
+/// Describes the number of copies, and the rules for writes that are in force.
+fn replication_text(volume: &v1::Volume) -> String {
+    let v1::Volume { copies, min_in_sync, min_in_force, .. } = *volume;
+    let writes = if volume.wait_when_degraded { "block" } else { "fail" };
+    let pending = text_if(min_in_force < min_in_sync, format!("; {min_in_sync} once the resync has ended"));
+    let write_through = text_if(volume.write_through, ", write-through");
+    let inherited = volume.inherited_copies.filter(|inherited| *inherited < copies);
+    let inherited =
+        inherited.map(|n| format!(", but only {n} of the data in its parent")).unwrap_or_default();
+    format!(
+        "{copies} (writes {writes} with fewer than {min_in_force} in sync{pending}){write_through}{inherited}"
+    )
+}
+
 fn to_text(volume: &v1::Volume, names: &NodeNames) -> String {
-    let v1::Volume {
-        unhealthy_chunks: unhealthy, chunks, lowest_in_sync: lowest, copies, min_in_sync, ..
-    } = *volume;
+    let v1::Volume { unhealthy_chunks: unhealthy, chunks, lowest_in_sync: lowest, copies, .. } = *volume;
     let health = format!(
         "{unhealthy} of {}; the worst has {lowest} of {} in sync",
         count(chunks, "chunk"),
         count(copies, "replica")
     );
-    let writes = if volume.wait_when_degraded { "block" } else { "fail" };
-    let write_through = text_if(volume.write_through, ", write-through");
     let session =
         |kind| volume.session.as_ref().filter(|session| session_kind(session) == kind).map(session_text);
     let placement = volume.shares.iter().map(|share| {
@@ -181,10 +191,7 @@ fn to_text(volume: &v1::Volume, names: &NodeNames) -> String {
                 format_size(volume.chunk_bytes)
             ),
         ),
-        (
-            "Replicas",
-            format!("{copies} (writes {writes} with fewer than {min_in_sync} in sync){write_through}"),
-        ),
+        ("Replicas", replication_text(volume)),
         ("Attached", session("guest").unwrap_or_else(|| "no".into())),
         ("Migration", volume.migration.map(|m| migration_text(m, names)).unwrap_or_default()),
         ("Maintenance", session("maintenance").unwrap_or_default()),
@@ -248,6 +255,7 @@ fn to_json(volume: &v1::Volume, chunks: &[v1::Chunk], names: &NodeNames) -> Valu
         "name": volume.name, "id": volume.id, "branch": volume.branch, "state": volume.state,
         "size_bytes": volume.size, "chunk_bytes": volume.chunk_bytes, "chunk_count": volume.chunks,
         "copies": volume.copies, "min_in_sync": volume.min_in_sync, "write_through": volume.write_through,
+        "min_in_force": volume.min_in_force, "inherited_copies": volume.inherited_copies,
         "wait_when_degraded": volume.wait_when_degraded, "unhealthy_chunks": volume.unhealthy_chunks,
         "lowest_in_sync": volume.lowest_in_sync, "unhealthy_since_ms": volume.unhealthy_since_ms,
         "created_ms": volume.created_ms, "session": session, "migration": migration, "faults": faults,

@@ -13,6 +13,7 @@
 mod balance;
 pub(super) mod capacity;
 pub mod placement;
+mod provision;
 
 use crate::api::command::{Op, PlaceItem, PruneItem};
 use crate::leader::planner::balance::Balance;
@@ -21,7 +22,7 @@ use crate::leader::requests::nodes_and_zones;
 use crate::leader::service::{ProposalKey, Service};
 use crate::leader::status::progress::ResyncWatchdog;
 use crate::state::MetaState;
-use crate::state::apply::volume::ASSIGNED_MAX;
+use crate::state::apply::volume::{ASSIGNED_MAX, ASSIGNED_MAX_AWAITED};
 use crate::state::changelog::Change;
 use crate::state::chunks::is_healthy;
 use crate::state::model::{Branch, Phase};
@@ -390,7 +391,7 @@ impl Service {
             let (kept, _) = nodes_and_zones(state, &chunk.kept);
             let room = || placer.has_candidate(&kept, |d| c.member(d).is_none());
             can_resync
-                || chunk.surplus.is_some()
+                || chunk.oversized
                 || chunk.reassignment.is_some()
                 || (chunk.missing && chunk.may_grow() && room())
         })
@@ -428,12 +429,14 @@ impl Service {
             let reserved = self.planner.assigned.values().filter(|(p, _)| p == n).count();
             state.index.assigned.get(n).map_or(0, BTreeSet::len).max(reserved)
         };
+        let awaited = row.pending_placement().is_some() || row.sealing.is_some_and(|s| !s.drained);
+        let limit = if awaited { ASSIGNED_MAX_AWAITED } else { ASSIGNED_MAX };
         state
             .nodes()
             .iter()
             .filter(|(n, r)| r.down.is_none() && row.assigned != Some(**n))
             .map(|(n, _)| *n)
-            .filter(|n| load(n) < ASSIGNED_MAX)
+            .filter(|n| load(n) < limit)
             .min_by_key(|n| (!holders.contains(n), load(n), *n))
             .or_else(|| row.assigned.filter(|n| !state.node_down(*n)))
     }
@@ -557,7 +560,9 @@ fn pages_to_check(state: &MetaState, branch: BranchId, conditions: &DriveConditi
 
 /// The planner's assessment of one chunk.
 pub(crate) struct ChunkAssessment {
-    /// A member that can be removed, because `copies` others are in-sync.
+    /// `copies` members are in-sync on drives that are up, and there are further ones.
+    oversized: bool,
+    /// One of the further members, to prune. The session removes the leaving ones by itself.
     surplus: Option<DriveId>,
     /// Fewer than `copies` members are in-sync or resyncing on drives that are not out.
     pub(crate) missing: bool,
@@ -588,22 +593,24 @@ impl ChunkAssessment {
         };
         let keeps = |m: &&Member| m.state != MemberState::Leaving && !is_out(m) && !cannot_resync(m);
         let kept: Vec<DriveId> = config.members.iter().filter(keeps).map(|m| m.location.drive).collect();
-        let good = config.members.iter().filter(keeps).filter(|m| m.state == MemberState::InSync).count();
+        let is_down = |m: &Member| conditions.down.contains(&m.location.drive);
+        let is_good = |m: &Member| m.state == MemberState::InSync && !is_out(m) && !is_down(m);
+        let good = config.members.iter().filter(|m| is_good(m)).count();
         let resyncing = config.members.iter().filter(keeps).any(|m| m.state == MemberState::Stale);
-        // Order of removal: members on drives that are out, then stale or leaving members, then the newest.
-        let rank = |m: &&Member| (is_out(m), m.state != MemberState::InSync, m.location.incarnation);
-        let surplus = (config.number.0 > 0 && good >= copies && config.members.len() > copies)
-            .then(|| config.members.iter().max_by_key(rank).map(|m| m.location.drive))
-            .flatten();
+        let oversized = config.number.0 > 0 && good >= copies && config.members.len() > copies;
+        let is_surplus = |m: &&Member| match m.state {
+            MemberState::Leaving => is_out(m),
+            MemberState::InSync | MemberState::Stale => !is_good(m) || good > copies,
+        };
+        // Order of removal: members on drives that are out, then stale or unreachable members, then the newest.
+        let rank = |m: &&Member| (is_out(m), !is_good(m), m.location.incarnation);
+        let surplus = config.members.iter().filter(|m| oversized && is_surplus(m)).max_by_key(rank);
         // Evict the newest member. It has the least data, whereas an older one could be the last copy if the
         // in-sync members are lost.
-        let has_live_copy = config.members.iter().any(|m| {
-            m.state == MemberState::InSync && !is_out(m) && !conditions.down.contains(&m.location.drive)
-        });
         let evictable = config
             .members
             .iter()
-            .filter(|m| has_live_copy && cannot_resync(m))
+            .filter(|m| good > 0 && cannot_resync(m))
             .max_by_key(|m| m.location.incarnation)
             .map(|m| m.location.drive);
         let missing = config.number.0 > 0 && kept.len() < copies;
@@ -628,7 +635,8 @@ impl ChunkAssessment {
         let successor =
             successor.filter(|_| !missing && victim.is_some()).map(|m| (m.location.drive, victim));
         ChunkAssessment {
-            surplus,
+            oversized,
+            surplus: surplus.map(|m| m.location.drive),
             missing,
             reassignment: stays.or(successor),
             resyncing,

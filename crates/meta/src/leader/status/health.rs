@@ -5,6 +5,7 @@
 
 use crate::api::counted;
 use crate::api::refusal::AdminRefusal;
+use crate::api::refusal_text::abbreviate;
 use crate::api::view::{ClusterView, Health, HealthCheck, total};
 use crate::leader::planner::DriveConditions;
 use crate::leader::planner::capacity::Capacity;
@@ -24,6 +25,8 @@ struct Totals {
     /// Branches that are readable but have a chunk below `min_in_sync`.
     waiting: u32,
     unavailable: u32,
+    /// The names of the branches that run on one of their several copies.
+    single: Vec<String>,
     /// One more node failure would make some chunk unreadable or unwritable.
     fragile: bool,
     /// Since when any branch has been unhealthy (Unix ms).
@@ -84,6 +87,7 @@ impl Service {
             totals.degraded_listed += u32::from(survey.degraded > 0 && listed.contains(&branch));
             totals.unavailable += u32::from(survey.unavailable > 0);
             totals.waiting += u32::from(survey.below_min > 0 && survey.unavailable == 0);
+            totals.single.extend((survey.single > 0).then(|| state.branch_name(branch)));
             totals.fragile |= survey.fragile > 0;
             let row = &state.branches()[&branch];
             totals.since = totals.since.into_iter().chain(row.unhealthy_since).min();
@@ -122,6 +126,17 @@ impl Service {
                 counted(totals.waiting, "volume")
             ),
             "start the nodes that are down, or wait for resync",
+        );
+        add(
+            u32::try_from(totals.single.len()).unwrap_or(u32::MAX),
+            Health::Warn,
+            "VOLUME_SINGLE_COPY",
+            format!(
+                "{} running on a single copy: {}",
+                counted(totals.single.len(), "volume"),
+                abbreviate(&totals.single)
+            ),
+            "one more failure can lose data; start the nodes that are down, or wait for resync",
         );
         let action = match (totals.left, totals.rate) {
             (0, _) => totals.room.describe(

@@ -226,6 +226,8 @@ impl Service {
             // This includes chunks that remain from before a shrink, because they are healed like the others.
             chunks: state.chunks(volume.branch).map_or(0, Chunks::count),
             class: row.class,
+            min_in_force: row.min_in_force,
+            inherited_copies: state.inherited_copies(volume.branch),
             phase: row.phase,
             created_ms: volume.created_ms,
             state: volume_state(state, volume.branch, &survey).to_owned(),

@@ -21,7 +21,8 @@ impl Service {
         let drives: BTreeSet<DriveId> = drives.collect();
         let affected: BTreeSet<BranchId> =
             drives.iter().filter_map(|d| state.index.uses.get(d)).flat_map(|u| u.keys().copied()).collect();
-        let impacts = affected.into_iter().flat_map(|b| self.branch_losses(state, b, id, &drives)).collect();
+        let impacts = affected.iter().flat_map(|b| self.branch_losses(state, *b, id, &drives)).collect();
+        let single_copy = affected.into_iter().filter(|b| self.would_run_on_one_copy(state, *b, id));
         let guests = state.sessions_on(id).into_iter().filter(|b| state.branches()[b].guest().is_some());
         StopImpactView {
             node: id,
@@ -29,8 +30,32 @@ impl Service {
             address: node.address.clone(),
             up: node.down.is_none(),
             impacts,
+            single_copy: single_copy.map(|b| state.branch_name(b)).collect(),
             guests: guests.map(|b| state.branch_name(b)).collect(),
         }
+    }
+
+    /// Returns whether a chunk with a replica on node `id` would be written on a single other replica.
+    fn would_run_on_one_copy(&self, state: &MetaState, branch: BranchId, id: NodeId) -> bool {
+        let leaves_one = |config: Configuration| {
+            config.members.iter().any(|m| m.location.node == id)
+                && self.other_nodes_with(state, branch, &config, id, Availability::Complete) == 1
+        };
+        state.branches()[&branch].min_in_force == 1
+            && state.chunks(branch).is_some_and(|all| all.iter().any(|(_, config)| leaves_one(config)))
+    }
+
+    /// Counts the nodes other than `id` that have a replica of the chunk with this availability.
+    fn other_nodes_with(
+        &self,
+        state: &MetaState,
+        branch: BranchId,
+        config: &Configuration,
+        id: NodeId,
+        availability: Availability,
+    ) -> usize {
+        let matching = config.members.iter().filter(|m| self.availability(state, branch, m) == availability);
+        matching.map(|m| m.location.node).filter(|node| *node != id).collect::<BTreeSet<_>>().len()
     }
 
     /// Counts the affected chunks of one branch by kind of impact, most severe first.
@@ -42,11 +67,11 @@ impl Service {
         drives: &BTreeSet<DriveId>,
     ) -> Vec<StopImpact> {
         let Some(chunks) = state.chunks(branch) else { return Vec::new() };
-        let class = state.branches()[&branch].class;
+        let min = state.branches()[&branch].min_in_force;
         let mut found: BTreeMap<ImpactKind, u32> = BTreeMap::new();
         let pages = (0..chunks.pages()).filter(|p| drives.iter().any(|d| chunks.page_has_drive(*p, *d)));
         for (_, config) in pages.flat_map(|p| chunks.page(p)).filter(|(_, config)| config.number.0 > 0) {
-            if let Some(loss) = self.chunk_loss(state, branch, &config, id, class.min_in_sync) {
+            if let Some(loss) = self.chunk_loss(state, branch, &config, id, min) {
                 *found.entry(loss).or_default() += 1;
             }
         }
@@ -106,10 +131,7 @@ impl Service {
         min: u8,
     ) -> Option<ImpactKind> {
         let here = |m: &&Member| m.location.node == id;
-        let count = |availability: Availability| {
-            let others = config.members.iter().filter(|m| !here(m));
-            others.filter(|m| self.availability(state, branch, m) == availability).count()
-        };
+        let count = |availability| self.other_nodes_with(state, branch, config, id, availability);
         let is = |availability: Availability| {
             config.members.iter().filter(here).any(|m| self.availability(state, branch, m) == availability)
         };

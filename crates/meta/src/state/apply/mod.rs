@@ -8,6 +8,7 @@
 //!   `record_change` if the leader has to react, and `log_event` if administrators should know.
 
 mod branch_tree;
+mod class;
 pub(crate) mod clone;
 pub(crate) mod flapping;
 pub(super) mod garbage;
@@ -61,7 +62,7 @@ impl MetaState {
             | Op::VolumeResize { .. }
             | Op::LossAccept { .. }
             | Op::Migrate { .. }
-            | Op::VolumeClass { .. } => Response::Admin(self.dispatch_volume(at, op)),
+            | Op::VolumeSet { .. } => Response::Admin(self.dispatch_volume(at, op)),
             Op::VolumeTrash { .. } | Op::VolumeRestore { .. } | Op::VolumePurge { .. } => {
                 Response::Admin(self.dispatch_trash(at, op))
             }

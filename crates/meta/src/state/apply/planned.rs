@@ -98,6 +98,9 @@ impl MetaState {
 
     /// Removes surplus members. An in-sync or leaving member is removed only if `copies` others are `InSync`.
     /// A stale member needs only one other, so that the planner can free its slot for a better replica.
+    ///
+    /// An `InSync` member only becomes `Leaving`. The session removes it, because only the session knows
+    /// whether the other replicas still respond and have all the data.
     fn apply_prune(&mut self, at: u64, branch: BranchId, epoch: Epoch, items: &[PruneItem]) -> bool {
         let Some(copies) = self.copies_if_current(branch, epoch) else { return false };
         let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
@@ -110,8 +113,13 @@ impl MetaState {
             let Some(i) = config.members.iter().position(|m| m.location.drive == item.drive) else {
                 continue;
             };
-            let needed =
-                if config.members.remove(i).state == MemberState::Stale { 1 } else { usize::from(copies) };
+            let state = config.members[i].state;
+            let needed = if state == MemberState::Stale { 1 } else { usize::from(copies) };
+            if state == MemberState::InSync {
+                config.members[i].state = MemberState::Leaving;
+            } else {
+                config.members.remove(i);
+            }
             let staying = config.members.iter().filter(|m| m.state == MemberState::InSync).count();
             if staying < needed {
                 continue;

@@ -14,10 +14,11 @@ use crate::state::apply::jobs::shrink::NO_NODE;
 use crate::state::apply::volume::uncreated;
 use crate::state::changelog::Change;
 use crate::state::event::EventKind;
-use crate::state::model::{Class, Phase, Session};
+use crate::state::model::{Phase, Session};
 use crate::state::rows::Key;
 use proto::control::{
-    Attached, ChangeCause, ChunkChange, Corruption, MetaRefusal, MetaResponse, SessionKind, VolumeRef,
+    Attached, ChangeCause, ChunkChange, Corruption, MetaRefusal, MetaResponse, SessionKind, SessionSettings,
+    VolumeRef,
 };
 use proto::{
     BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, MemberState, NodeId, ProcessNumber,
@@ -232,7 +233,6 @@ impl MetaState {
     /// Returns everything that a session needs to open the branch.
     pub(crate) fn attached(&self, branch: BranchId, clean: bool) -> Option<Attached> {
         let row = self.branches.get(&branch)?;
-        let Class { copies, min_in_sync, wait_when_degraded, write_through } = row.class;
         Some(Attached {
             volume: row.volume,
             // Replica records store this name, so it must be the plain volume name, within the length limit.
@@ -246,10 +246,7 @@ impl MetaState {
             parents: self.levels_below(branch),
             origin: row.parent.map(|l| (l.branch, l.generation)),
             job: self.job_order(branch),
-            min_in_sync,
-            wait_when_degraded,
-            write_through,
-            copies,
+            settings: row.session_settings(),
             configurations: self.chunks.get(&branch)?.iter().map(|(_, c)| c).collect(),
             placement: row.pending_placement(),
             clean,
@@ -327,8 +324,8 @@ impl MetaState {
     ) -> MetaResponse {
         let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
         let chunks = chunks.into_iter().filter_map(|c| Some((c, self.configuration(branch, c)?))).collect();
-        let (epoch, loss_accepted) = (row.epoch, row.loss_accepted);
-        MetaResponse::Configurations { epoch, chunks, down: self.drives_down(), loss_accepted }
+        let (epoch, loss_accepted, settings) = (row.epoch, row.loss_accepted, row.session_settings());
+        MetaResponse::Configurations { epoch, chunks, down: self.drives_down(), loss_accepted, settings }
     }
 
     /// Applies each acceptable change independently, provided that the session is current.
@@ -397,7 +394,7 @@ impl MetaState {
         if row.pending_placement() != Some(placement) {
             return self.created_response(branch);
         }
-        let (first, class) = (row.placement_first, row.class);
+        let (first, settings) = (row.placement_first, row.session_settings());
         let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
         let mut relocated = 0;
         let chunks = &self.chunks[&branch];
@@ -410,7 +407,7 @@ impl MetaState {
         let mut remaining = 0;
         for (chunk, config) in uncreated {
             let created =
-                self.config_after_creation(&config, class, failed, replacements.get(&chunk).copied());
+                self.config_after_creation(&config, settings, failed, replacements.get(&chunk).copied());
             remaining += u32::from(created.number == ConfigNumber(0));
             relocated += u32::from(created.number == ConfigNumber(0) && created != config);
             if created != config {
@@ -452,7 +449,7 @@ impl MetaState {
     fn config_after_creation(
         &mut self,
         config: &Configuration,
-        class: Class,
+        settings: SessionSettings,
         failed: &[DriveId],
         replacement: Option<&Replacement>,
     ) -> Configuration {
@@ -462,14 +459,14 @@ impl MetaState {
             return Configuration { number: ConfigNumber(1), members: config.members.clone() };
         }
         if let Some(drives) = replacement.map(|r| &r.drives)
-            && self.is_valid_group(drives, class.copies, failed)
+            && self.is_valid_group(drives, settings.copies, failed)
         {
             let kept = |d: &DriveId| config.member(*d).map(|m| m.location);
             let places: Vec<ReplicaLocation> =
                 drives.iter().map(|d| kept(d).unwrap_or_else(|| self.new_location(*d))).collect();
             return uncreated(places);
         }
-        if config.members.len() - lost >= usize::from(class.min_in_sync) {
+        if config.members.len() - lost >= usize::from(settings.min_in_sync) {
             let mut created = Configuration { number: ConfigNumber(1), members: config.members.clone() };
             for m in created.members.iter_mut().filter(|m| is_failed(&m.location)) {
                 m.state = MemberState::Stale;

@@ -1,4 +1,4 @@
-//! Commands that create, delete, rename, grow and reconfigure volumes.
+//! Commands that create, delete, rename and grow volumes.
 //!
 //! This module also has the helpers that all handlers use to modify a branch (`set_chunks`, `set_session`,
 //! `set_assigned`). They keep the branch's row, its chunk pages, the index and the change log consistent.
@@ -26,6 +26,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of maintenance sessions assigned to one node.
 pub(crate) const ASSIGNED_MAX: usize = 16;
+/// The higher limit for a session that an administrator is waiting for. Without it, a new volume would wait
+/// behind the resyncs of all others after a node has returned.
+pub(crate) const ASSIGNED_MAX_AWAITED: usize = 2 * ASSIGNED_MAX;
 
 impl MetaState {
     pub(crate) fn dispatch_volume(&mut self, at: u64, op: &Op) -> Decision {
@@ -40,7 +43,7 @@ impl MetaState {
             Op::VolumeResize { volume, from, to, plan } => {
                 self.apply_volume_resize(at, *volume, *from, *to, plan)
             }
-            Op::VolumeClass { volume, class } => self.apply_volume_class(at, *volume, *class),
+            Op::VolumeSet { volume, change } => self.apply_volume_set(at, *volume, *change),
             Op::Migrate { volume, to, force } => self.apply_migrate(at, *volume, *to, force.as_deref()),
             Op::LossAccept { volume, reason, branches } => {
                 self.apply_loss_accept(at, *volume, reason, branches)
@@ -148,7 +151,7 @@ impl MetaState {
         let load = |n: &NodeId| self.index.assigned.get(n).map_or(0, BTreeSet::len);
         let drives = plan.chunks.first().into_iter().flat_map(|g| &plan.groups[usize::from(*g)]);
         let nodes = drives.filter(|d| !self.drive_down(**d)).map(|d| self.drives[d].node);
-        let creator = nodes.filter(|n| load(n) < ASSIGNED_MAX).min_by_key(load);
+        let creator = nodes.filter(|n| load(n) < ASSIGNED_MAX_AWAITED).min_by_key(load);
         self.set_assigned(branch, creator);
         let Some(node) = creator else { return };
         let process = self.nodes[&node].process;
@@ -308,31 +311,6 @@ impl MetaState {
         Ok(AdminResponse::Done)
     }
 
-    fn apply_volume_class(&mut self, at: u64, id: VolumeId, class: Class) -> Decision {
-        check_copies(class.copies, class.min_in_sync)?;
-        let volume = self.live_volume(id)?;
-        let (name, branch) = (volume.name.clone(), volume.branch);
-        self.check_not_frozen(branch)?;
-        let row = self.branches.get_mut(&branch).expect("a volume has a branch");
-        if row.class == class {
-            return Ok(AdminResponse::Done);
-        }
-        if row.phase != Phase::Ready {
-            return Err(AdminRefusal::NotReady { name });
-        }
-        if let Some(s) = row.guest().copied() {
-            let (epoch, node_name) = (row.epoch, self.node_name(s.node));
-            return Err(AdminRefusal::InUse { name, node: s.node, node_name, epoch });
-        }
-        row.class = class;
-        self.end_session(branch);
-        self.chunks.get_mut(&branch).expect("every branch has chunks").set_copies(class.copies);
-        self.update_branch_health(at, branch);
-        self.mark_dirty(Key::Branch(branch));
-        self.log_event(at, EventKind::VolumeClassChanged { name });
-        Ok(AdminResponse::Done)
-    }
-
     // Helpers.
 
     /// Returns the volume, or a refusal if it does not exist or is in the trash.
@@ -389,8 +367,9 @@ impl MetaState {
         self.update_branch_health(at, branch);
     }
 
-    /// Records whether the branch has unhealthy chunks, and since when.
+    /// Records whether the branch has unhealthy chunks, and since when, after its chunks or class changed.
     pub(crate) fn update_branch_health(&mut self, at: u64, branch: BranchId) {
+        self.enforce_minimum_if_met(branch);
         let unhealthy = self.chunks[&branch].unhealthy() > 0;
         let row = self.branches.get_mut(&branch).expect("every set of chunks has a branch");
         if unhealthy {

@@ -16,12 +16,15 @@ use crate::state::apply::nodes::confirm_mounts;
 use crate::state::changelog::Change;
 use crate::state::chunks::Chunks;
 use crate::state::event::EventKind;
-use crate::state::model::{DownCause, Node, Phase, Snapshot, SnapshotState};
+use crate::state::model::{ClassChange, DownCause, Node, Phase, Snapshot, SnapshotState};
 use crate::state::rows::Key;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::inventory::BranchInventory;
-use proto::limits::LINEAGE_BITS;
-use proto::{BranchId, ConfigNumber, DriveId, Epoch, Generation, MountId, NodeId, ProcessNumber};
+use proto::limits::{COPIES_MAX, LINEAGE_BITS};
+use proto::{
+    BranchId, ConfigNumber, Configuration, DriveId, Epoch, Generation, MemberState, MountId, NodeId,
+    ProcessNumber,
+};
 use std::collections::BTreeSet;
 
 impl MetaState {
@@ -212,6 +215,7 @@ impl MetaState {
             self.mark_dirty(Key::Chunks(branch, page));
         }
         self.chunks.insert(branch, chunks);
+        self.keep_added_copies(branch, &found.chunks);
         let epoch = self.epoch_above(found.epoch.max(self.branches[&branch].epoch));
         let row = self.branches.get_mut(&branch).expect("the caller created or looked up the branch");
         if found.epoch > row.epoch {
@@ -235,6 +239,17 @@ impl MetaState {
             self.queue_retention_lists(branch);
         }
         self.views_changed(branch);
+    }
+
+    /// Raises the number of copies to what the drives hold. It may have been raised after the backup, and the
+    /// planner would otherwise erase the added replicas as surplus.
+    fn keep_added_copies(&mut self, branch: BranchId, chunks: &[Configuration]) {
+        let staying = |c: &Configuration| c.members.iter().filter(|m| m.state == MemberState::InSync).count();
+        let found = chunks.iter().map(staying).max().and_then(|n| u8::try_from(n).ok());
+        let class = self.branches[&branch].class;
+        if let Some(copies) = found.map(|n| n.min(COPIES_MAX)).filter(|n| *n > class.copies) {
+            self.set_class(branch, class.with(ClassChange { copies: Some(copies), min_in_sync: None }));
+        }
     }
 
     pub(super) fn note_unclosed(&mut self, branch: BranchId) {

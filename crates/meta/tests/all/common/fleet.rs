@@ -12,7 +12,8 @@ use meta::{
 };
 use proto::control::{
     Attached, ChangeCause, ChunkChange, DriveStatus, JobAssignment, JobBlocker, JobStatus, JobWork,
-    MetaRefusal, MetaRequest, MetaResponse, SessionKind, SessionState, SessionStatus, VolumeRef, WatchUpdate,
+    MetaRefusal, MetaRequest, MetaResponse, SessionKind, SessionSettings, SessionState, SessionStatus,
+    VolumeRef, WatchUpdate,
 };
 use proto::space::MeasureRequest;
 use proto::{
@@ -25,7 +26,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct FakeSession {
     pub epoch: Epoch,
     pub kind: SessionKind,
-    pub copies: u8,
+    pub settings: SessionSettings,
+    pub opened: Time,
     /// The configurations known to the session, which may lag behind metad's.
     pub chunks: BTreeMap<ChunkIndex, Configuration>,
     pub views: BranchViews,
@@ -363,8 +365,9 @@ impl Fleet {
             let node = self.nodes.get_mut(&id).expect("a known node");
             match (purpose, response) {
                 (Purpose::Attach, MetaResponse::Attached(a)) => self.opened(id, &a),
-                (Purpose::Session(branch), MetaResponse::Configurations { epoch, chunks, .. }) => {
+                (Purpose::Session(branch), MetaResponse::Configurations { epoch, chunks, settings, .. }) => {
                     if let Some(s) = node.sessions.get_mut(&branch) {
+                        s.settings = settings;
                         s.chunks.extend(chunks);
                         if s.epoch != epoch {
                             node.sessions.remove(&branch);
@@ -399,7 +402,8 @@ impl Fleet {
         let session = FakeSession {
             epoch: a.epoch,
             kind: a.kind,
-            copies: a.copies,
+            settings: a.settings,
+            opened: self.now,
             chunks: (0..).map(ChunkIndex).zip(a.configurations.iter().cloned()).collect(),
             views: a.views.clone(),
             job: a.job,
@@ -527,7 +531,8 @@ impl Fleet {
             }
             let changes = self.session_changes(id, branch);
             let s = &self.nodes[&id].sessions[&branch];
-            if s.kind == SessionKind::Maintenance && !s.views.has_volume && changes.is_empty() {
+            let idle = changes.is_empty() && self.now.since(s.opened) >= Span::secs(1);
+            if s.kind == SessionKind::Maintenance && !s.views.has_volume && idle {
                 // A session on a branch that no volume points to ends when it has no work. Other maintenance
                 // sessions end when they are unassigned.
                 self.node_mut(id.0).sessions.remove(&branch);
@@ -578,7 +583,7 @@ impl Fleet {
                     members[i].state = MemberState::Stale;
                     (ChangeCause::Disconnected, vec![members[i].location.drive])
                 }
-                (_, Some(i), _) if in_sync >= usize::from(s.copies) => {
+                (_, Some(i), _) if in_sync >= usize::from(s.settings.copies) => {
                     members.remove(i);
                     (ChangeCause::Removed, vec![])
                 }
@@ -607,6 +612,7 @@ impl Fleet {
         let status = |(b, s): (&BranchId, &FakeSession)| SessionStatus {
             job: s.job.map(|o| JobStatus { job: o.job, done: 3, total: 9, blocker: self.job_blocker }),
             size: s.size,
+            settings_revision: s.settings.revision,
             branch: *b,
             epoch: s.epoch,
             kind: s.kind,

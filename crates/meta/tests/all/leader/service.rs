@@ -29,11 +29,9 @@ fn finished_assignments_do_not_count_against_a_node() {
 
 #[test]
 fn creation_is_refused_with_too_few_nodes() {
-    let mut fleet = Fleet::new(3);
-    fleet.kill(3);
-    fleet.run(Span::secs(4));
+    let mut fleet = Fleet::new(2);
     let create = |copies| create_request("v", 1 << 30, None, copies);
-    let few = AdminRefusal::TooFewDomains { need: 3, have: 2, nodes: 3, full: 0 };
+    let few = AdminRefusal::TooFewDomains { need: 3, have: 2, nodes: 2, full: 0 };
     assert_eq!(fleet.admin(create(3)), Err(few));
     assert!(fleet.admin(create(2)).is_ok());
     let twice = fleet.admin(create(2));
@@ -438,20 +436,6 @@ fn growth_of_an_attached_volume_is_resent_until_the_session_knows() {
     assert_eq!(fleet.state.branches()[&branch].epoch, epoch, "the same session");
     assert_eq!(fleet.state.chunks(branch).unwrap().count(), 19);
     fleet.settle(10);
-}
-
-#[test]
-fn changing_the_replica_count_adds_or_removes_replicas() {
-    let (mut fleet, branch) = Fleet::with_volume(5, 100);
-    let set = |copies| AdminRequest::VolumeClass { name: "v".into(), class: meta::Class::of_copies(copies) };
-    for copies in [4u8, 2] {
-        fleet.admin(set(copies)).unwrap();
-        fleet.until("replica count reached", 60, |fleet| {
-            fleet.state.chunks(branch).unwrap().iter().all(|(_, c)| c.members.len() == usize::from(copies))
-        });
-        fleet.settle(20);
-        assert!(fleet.has_reached("v", WaitFor::Healthy));
-    }
 }
 
 #[test]

@@ -6,7 +6,7 @@
 use crate::common::*;
 use meta::command::{Plan, Replacement};
 use meta::refusal::ObjectKind;
-use meta::{AdminRefusal, AdminResponse, Class, Command, DecodeError, Op, Phase, Response, Setting};
+use meta::{AdminRefusal, AdminResponse, Command, DecodeError, Op, Phase, Response, Setting};
 use proto::MemberState::{InSync, Stale};
 use proto::control::{MetaRefusal, MetaResponse, SessionKind};
 use proto::{BranchId, ChunkIndex, ClusterId, ConfigNumber, DriveId, Epoch, NodeId, ProcessNumber, VolumeId};
@@ -247,11 +247,10 @@ fn a_volume_is_renamed_grown_and_given_another_class() {
         "only the new chunks are returned"
     );
 
-    let class = Class { min_in_sync: 1, write_through: true, ..Class::of_copies(2) };
-    let op = |class| Op::VolumeClass { volume, class };
-    let bad = Class { min_in_sync: 3, ..class };
-    assert_eq!(world.admin(op(bad)), Err(AdminRefusal::BadMinInSync { min_in_sync: 3, copies: 2 }));
-    assert_eq!(world.admin(op(class)), Ok(AdminResponse::Done));
+    let op =
+        |min_in_sync| Op::VolumeSet { volume, change: meta::ClassChange { copies: Some(2), min_in_sync } };
+    assert_eq!(world.admin(op(Some(3))), Err(AdminRefusal::BadMinInSync { min_in_sync: 3, copies: 2 }));
+    assert_eq!(world.admin(op(None)), Ok(AdminResponse::Done));
     assert_eq!(world.state.chunks(branch).unwrap().unhealthy(), 4, "every chunk has a surplus replica");
     assert!(world.state.is_healthy(branch), "surplus replicas do not make the volume unhealthy");
 }

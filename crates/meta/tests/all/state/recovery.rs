@@ -145,7 +145,10 @@ fn a_volume_is_frozen_until_all_of_its_drives_have_reported() {
     for n in 1..=3 {
         assert!(world.state.is_frozen(branch) && !world.state.is_healthy(branch));
         assert_eq!(attach(&mut world, branch, 1, None), FROZEN);
-        let refused = world.admin(Op::VolumeClass { volume, class: meta::Class::of_copies(2) });
+        let refused = world.admin(Op::VolumeSet {
+            volume,
+            change: meta::ClassChange { copies: Some(2), min_in_sync: None },
+        });
         let Err(AdminRefusal::Frozen { reason, .. }) = refused else { panic!("changed: {refused:?}") };
         assert!(reason.contains(&drive_of(3).to_string()), "the reason names the missing drive: {reason}");
         report(&mut world, &truth, n);
@@ -642,6 +645,19 @@ fn an_adopted_volume_keeps_its_number_of_copies() {
 }
 
 #[test]
+fn copies_added_since_the_backup_are_kept() {
+    let (mut world, volume, branch) = World::with_volume(3, 16 * MIB);
+    let set = |n| Op::VolumeSet { volume, change: meta::ClassChange { copies: Some(n), min_in_sync: None } };
+    world.admin(set(1)).unwrap();
+    let backup = world.state.clone();
+    world.admin(set(3)).unwrap();
+    let truth = restore(&mut world, &backup);
+    report_from(&mut world, &truth, &[1, 2, 3]);
+    let settings = world.state.branches()[&branch].session_settings();
+    assert_eq!((settings.copies, settings.min_in_sync), (3, 2));
+}
+
+#[test]
 fn snapshots_created_since_the_backup_are_kept_and_deleted_ones_removed() {
     let (mut world, volume, branch) = World::with_volume(3, 16 * MIB);
     world.snapshot(volume, "old").unwrap();
@@ -706,7 +722,7 @@ fn volumes_snapshots_and_clones_are_recovered_from_the_drives_alone() {
         a.parents.iter().map(|l| (l.branch, l.generation)).collect::<Vec<_>>(),
         [(branch, Generation(1))]
     );
-    assert_eq!((a.copies, a.min_in_sync), (3, 2));
+    assert_eq!((a.settings.copies, a.settings.min_in_sync), (3, 2));
 }
 
 /// Rebuilds the metadata of nodes 1 to 6 from their drives, which report in the given order.

@@ -105,7 +105,13 @@ impl Ancestors {
         assert_eq!(epoch, READER_EPOCH, "another branch is looked up with the reader epoch");
         let of = |c: &ChunkIndex| Some((*c, self.places.get(&(branch, c.0))?.clone()));
         let chunks = chunks.iter().filter_map(of).collect();
-        MetaResponse::Configurations { epoch: Epoch(77), chunks, down: vec![], loss_accepted: false }
+        MetaResponse::Configurations {
+            epoch: Epoch(77),
+            chunks,
+            down: vec![],
+            loss_accepted: false,
+            settings: Default::default(),
+        }
     }
 
     /// Responds to a read or block status request for an ancestor's replica on `node`.

@@ -66,10 +66,12 @@ impl Metad {
             parents: vec![],
             origin: None,
             job: None,
-            min_in_sync: 2,
-            wait_when_degraded: true,
-            write_through: false,
-            copies: 3,
+            settings: SessionSettings {
+                copies: 3,
+                min_in_sync: 2,
+                wait_when_degraded: true,
+                ..Default::default()
+            },
             configurations: vec![],
             placement: None,
             clean: false,
@@ -99,7 +101,13 @@ impl Metad {
 
     /// Gives the volume a write-through storage class.
     pub fn write_through(&mut self) {
-        self.attached.write_through = true;
+        self.attached.settings.write_through = true;
+    }
+
+    /// Changes the number of copies and the minimum for writes. No session is notified.
+    pub fn set_copies(&mut self, copies: u8, min_in_sync: u8) {
+        let old = self.attached.settings;
+        self.attached.settings = SessionSettings { revision: old.revision + 1, copies, min_in_sync, ..old };
     }
 
     /// Accepts the loss of unflushed writes, as an operator would.
@@ -186,7 +194,7 @@ impl Metad {
     fn configurations_response(&self, chunks: impl Iterator<Item = u32>) -> MetaResponse {
         let chunks = chunks.map(|c| (ChunkIndex(c), self.chunks[c as usize].clone())).collect();
         let (epoch, down, loss_accepted) = (self.epoch, self.down.clone(), self.attached.loss_accepted);
-        MetaResponse::Configurations { epoch, chunks, down, loss_accepted }
+        MetaResponse::Configurations { epoch, chunks, down, loss_accepted, settings: self.attached.settings }
     }
     fn created(&mut self, failed: &Vec<DriveId>) -> MetaResponse {
         self.failed_at_creation.clone_from(failed);
@@ -269,7 +277,9 @@ impl Metad {
         let configuration = &mut self.chunks[c.chunk.0 as usize];
         let current = epoch == self.epoch && c.from == configuration.number;
         let confirmed_down = c.only_if_down.iter().all(|d| self.down.contains(d));
-        if current && confirmed_down && c.members.iter().any(Member::in_sync) {
+        let staying = c.members.iter().filter(|m| m.state == MemberState::InSync).count();
+        let enough = c.cause != ChangeCause::Removed || staying >= usize::from(self.attached.settings.copies);
+        if current && confirmed_down && enough && c.members.iter().any(Member::in_sync) {
             configuration.members = c.members.iter().copied().collect();
             configuration.number = configuration.number.next();
         }

@@ -1,6 +1,7 @@
 //! Operations on volumes and snapshots.
 
 mod clones;
+mod copies;
 mod migration;
 mod names_and_sizes;
 mod policies;

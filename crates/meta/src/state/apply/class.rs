@@ -1,0 +1,119 @@
+//! `volume set`: changes the number of copies of a volume, and the minimum for writes, while it is in use.
+//!
+//! The command only records the new class. The planner then adds replicas or marks surplus ones as leaving,
+//! and the session resyncs or removes them.
+//!
+//! # Invariants
+//!
+//! - A change applies to all branches of the volume, so snapshots from before a rollback follow it.
+//! - Lowering the copies never leaves a clone's inherited data with fewer copies than the clone has.
+//! - `min_in_force` never exceeds the class's `min_in_sync`, and rises only while every chunk meets it.
+
+use crate::api::admin::AdminResponse;
+use crate::api::refusal::AdminRefusal;
+use crate::api::validate::check_copies;
+use crate::state::MetaState;
+use crate::state::apply::Decision;
+use crate::state::changelog::Change;
+use crate::state::event::EventKind;
+use crate::state::model::{Class, ClassChange, Drive, Phase};
+use crate::state::rows::Key;
+use proto::{BranchId, ChunkIndex, Configuration, NodeId, VolumeId};
+use std::collections::BTreeSet;
+
+impl MetaState {
+    pub(super) fn apply_volume_set(&mut self, at: u64, id: VolumeId, change: ClassChange) -> Decision {
+        let volume = self.live_volume(id)?;
+        let (name, row) = (volume.name.clone(), &self.branches[&volume.branch]);
+        let (old, class) = (row.class, row.class.with(change));
+        check_copies(class.copies, class.min_in_sync)?;
+        let mut branches: Vec<BranchId> = self.branches_of(id).collect();
+        branches.iter().try_for_each(|branch| self.check_not_frozen(*branch))?;
+        branches.retain(|branch| self.branches[branch].class != class);
+        if branches.is_empty() {
+            return Ok(AdminResponse::Done);
+        }
+        // A pending placement was planned for the old number of copies.
+        if row.phase != Phase::Ready {
+            return Err(AdminRefusal::NotReady { name });
+        }
+        if class.copies > old.copies {
+            self.check_enough_nodes(class.copies)?;
+        } else if class.copies < old.copies {
+            self.check_clones_allow(id, &name, class.copies)?;
+        }
+        for branch in branches {
+            self.set_class(branch, class);
+            self.update_branch_health(at, branch);
+        }
+        let Class { copies, min_in_sync, .. } = class;
+        self.log_event(at, EventKind::VolumeClassChanged { name, copies, min_in_sync });
+        Ok(AdminResponse::Done)
+    }
+
+    /// Checks that `copies` nodes can hold a replica. Nodes that are down count, because they get theirs when
+    /// they return.
+    fn check_enough_nodes(&self, copies: u8) -> Result<(), AdminRefusal> {
+        let nodes: BTreeSet<NodeId> =
+            self.drives.values().filter(|drive| self.is_in_service(drive)).map(|drive| drive.node).collect();
+        if nodes.len() >= usize::from(copies) {
+            return Ok(());
+        }
+        let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+        let (have, nodes) = (count(nodes.len()), count(self.nodes.len()));
+        Err(AdminRefusal::TooFewDomains { need: copies, have, nodes, full: 0 })
+    }
+
+    /// Returns whether the drive is meant to receive replicas, even if it is down or full at present.
+    pub(crate) fn is_in_service(&self, drive: &Drive) -> bool {
+        let node_in_service = self.nodes.get(&drive.node).is_some_and(|node| !node.drain);
+        node_in_service && !drive.retired && !drive.rolled_back && !drive.mounts.is_empty()
+    }
+
+    /// Checks that no other volume with more than `copies` copies reads from this one.
+    fn check_clones_allow(&self, volume: VolumeId, name: &str, copies: u8) -> Result<(), AdminRefusal> {
+        let depends = |b| self.levels_below(b).iter().any(|l| self.branches[&l.branch].volume == volume);
+        let clones =
+            self.branches.iter().filter(|(_, row)| row.volume != volume && row.class.copies > copies);
+        let clones: Vec<String> =
+            clones.filter(|(b, _)| depends(**b)).map(|(b, _)| self.branch_name(*b)).collect();
+        if clones.is_empty() {
+            return Ok(());
+        }
+        Err(AdminRefusal::ClonesNeedCopies { name: name.to_owned(), copies, clones })
+    }
+
+    /// Returns the lowest number of copies among the branches that this one reads from, if there are any.
+    pub(crate) fn inherited_copies(&self, branch: BranchId) -> Option<u8> {
+        self.levels_below(branch).iter().map(|level| self.branches[&level.branch].class.copies).min()
+    }
+
+    /// Replaces the class of one branch. The caller must call `update_branch_health` afterwards.
+    pub(crate) fn set_class(&mut self, branch: BranchId, class: Class) {
+        let row = self.branches.get_mut(&branch).expect("the caller looked it up");
+        (row.class, row.min_in_force) = (class, row.min_in_force.min(class.min_in_sync));
+        self.chunks.get_mut(&branch).expect("every branch has chunks").set_copies(class.copies);
+        self.settings_changed(branch);
+    }
+
+    /// Puts a raised `min_in_sync` into force once that blocks no write.
+    pub(super) fn enforce_minimum_if_met(&mut self, branch: BranchId) {
+        let row = self.branches.get_mut(&branch).expect("the caller looked it up");
+        let minimum = row.class.min_in_sync;
+        let meets = |config: Configuration| {
+            let nodes: BTreeSet<NodeId> = config.in_sync().map(|member| member.location.node).collect();
+            config.number.0 > 0 && nodes.len() >= usize::from(minimum)
+        };
+        if row.min_in_force < minimum && self.chunks[&branch].iter_unhealthy().all(|(_, c)| meets(c)) {
+            row.min_in_force = minimum;
+            self.settings_changed(branch);
+        }
+    }
+
+    fn settings_changed(&mut self, branch: BranchId) {
+        self.branches.get_mut(&branch).expect("the caller looked it up").settings_revision += 1;
+        self.mark_dirty(Key::Branch(branch));
+        // The session receives the settings with the response to any lookup.
+        self.record_change(Change::Chunks(branch, vec![ChunkIndex(0)]));
+    }
+}
