@@ -64,8 +64,32 @@ pub struct Scenario {
     /// first.
     pub late_drives: Span,
     pub operator: OperatorMix,
+    pub redundancy: Redundancy,
     /// The duration of one scrub pass over a drive.
     pub scrub: Span,
+}
+
+/// The numbers of copies, and whether all of them can be created at first.
+#[derive(Clone, Debug)]
+pub struct Redundancy {
+    /// The number of copies with which each initial volume is created.
+    pub copies: Vec<u8>,
+    /// How often the operator changes the number of copies of a volume.
+    pub changes: u64,
+    /// One node is killed this long before the initial volumes are created.
+    pub outage_before_creation: Option<Span>,
+}
+
+impl Redundancy {
+    /// Seeds that lose drives keep three copies, because that fault needs two other replicas.
+    fn draw(seed: u64, volumes: usize, drive_loss: bool) -> Redundancy {
+        let mut rng = Rng::new(seed ^ 0xc0b1e5);
+        let outage_before_creation = rng.permille(250).then(|| Span::millis(rng.pick(&[0, 3000])));
+        let (two_copies, changes) =
+            if drive_loss { (0, 0) } else { (rng.pick(&[0, 0, 500, 1000]), rng.pick(&[0, 0, 3, 10])) };
+        let copies = (0..volumes).map(|_| if rng.permille(two_copies) { 2 } else { 3 }).collect();
+        Redundancy { copies, changes, outage_before_creation }
+    }
 }
 
 /// The rules that determine the sizes of the initial volumes.
@@ -185,6 +209,7 @@ impl Scenario {
         if bandwidth == Some(SURGE_BANDWIDTH) {
             // During the surge, no drive may give a real reason to drop it.
             (scenario.latency.stalls, scenario.late_drives, scenario.journal) = (0, Span(0), 8 << 20);
+            scenario.redundancy.outage_before_creation = None;
         }
         scenario
     }
@@ -226,6 +251,7 @@ impl Scenario {
         Scenario {
             seed,
             nodes,
+            redundancy: Redundancy::draw(seed, volumes.len(), drive_loss),
             volumes,
             sizing: VolumeSizing { chunks, ends_early, grows },
             operations: OPERATIONS_MIN + rng.below(100),

@@ -200,7 +200,7 @@ impl Metad {
     pub fn session_of(&self, branch: BranchId) -> Option<(Epoch, u8)> {
         let b = self.state_for(branch).branches().get(&branch)?;
         b.session.as_ref()?;
-        Some((b.epoch, b.class.min_in_sync))
+        Some((b.epoch, b.min_in_force))
     }
     /// Returns the name and branch of every volume.
     pub fn volumes(&self) -> Vec<(String, BranchId)> {
@@ -459,6 +459,9 @@ impl World {
         match &command.op {
             _ if outcome.changes.is_empty() => {}
             Op::VolumeResize { .. } => self.counts.operator(Operator::Grown),
+            Op::VolumeSet { .. } if outcome.changes.iter().any(|c| c.table == meta::Table::Branches) => {
+                self.counts.operator(Operator::CopiesChanged);
+            }
             Op::Shrunk { written: None, .. } => self.counts.operator(Operator::Shrunk),
             _ => {}
         }
@@ -510,6 +513,10 @@ impl World {
                 let nodes: BTreeSet<NodeId> = c.in_sync().map(|m| m.location.node).collect();
                 if nodes.len() < c.in_sync_count() {
                     self.counts.fault(Fault::OneNode);
+                }
+                if c.number.0 == 1 && c.in_sync_count() < c.members.len() {
+                    self.counts.operator(Operator::Degraded);
+                    self.check_created(branch, &c);
                 }
                 self.permit_loss_if_all_damaged(v, branch, chunk, &c);
                 self.metad.seen.insert((branch, chunk), c);

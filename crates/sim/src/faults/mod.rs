@@ -66,6 +66,8 @@ pub enum FaultStep {
     Grow {
         volume: usize,
     },
+    /// The operator changes the number of copies of a volume.
+    ChangeCopies,
     /// The operator discards obsolete replicas that a restored metad has found.
     DiscardLeftovers,
     /// A failing drive is repaired, which requires a restart of the process.
@@ -523,6 +525,7 @@ impl World {
             FaultStep::RemoveDrive { host, disk, old } => self.remove_old_drive(host, disk, old),
             FaultStep::MetadFast => self.end_metad_slowdown(),
             FaultStep::DiscardLeftovers => self.discard_leftovers(),
+            FaultStep::ChangeCopies => self.change_copies(),
             FaultStep::Grow { volume } => self.grow_to_region(volume),
             FaultStep::Undrain { drive } if self.metad.has_leader() => {
                 self.admin(meta::AdminRequest::DriveRetire { drive, retire: false });

@@ -1,7 +1,9 @@
 //! EVIDENCE: a session proposes to drop a silent or slow member only with enough witnesses.
 //!
 //! The remaining members that vouch for the session must be a majority of the copies. One witness suffices if
-//! the proposal is conditional on Raft also considering the drive down. See
+//! the proposal is conditional on Raft also considering the drive down. Against a silent member, exactly half
+//! of the copies suffice if the session is connected to a node without an in-sync replica. So a two-copy
+//! volume never drops a member for slowness, and never on the word of the other member alone. See
 //! `docs/internals/consistency.md#membership`.
 //!
 //! Only the first submission of a proposal is checked, because an undecided proposal is repeated regardless
@@ -13,9 +15,6 @@ use crate::world::World;
 use proto::control::{ChangeCause, ChunkChange};
 use proto::{BranchId, ChunkIndex, ConfigNumber, DriveId, Epoch};
 use std::collections::BTreeSet;
-
-/// A majority of the three copies that every simulated volume has.
-const MAJORITY: usize = 2;
 
 /// The proposals that have already been checked.
 #[derive(Debug, Default)]
@@ -33,10 +32,10 @@ impl World {
         changes: &[ChunkChange],
     ) {
         for change in changes {
-            let required = match change.cause {
-                ChangeCause::Disconnected | ChangeCause::Timeout if !change.only_if_down.is_empty() => 1,
-                ChangeCause::Disconnected | ChangeCause::Timeout | ChangeCause::TooSlow => MAJORITY,
-                ChangeCause::Reported | ChangeCause::InDoubt => 1,
+            let one_suffices = match change.cause {
+                ChangeCause::Disconnected | ChangeCause::Timeout => !change.only_if_down.is_empty(),
+                ChangeCause::TooSlow => false,
+                ChangeCause::Reported | ChangeCause::InDoubt => true,
                 ChangeCause::Promoted(attempt) => {
                     let complete = change.members.iter().filter(|m| m.in_sync()).map(|m| m.location.drive);
                     self.damage.promotion((branch, change.chunk), (epoch, attempt), complete);
@@ -59,6 +58,14 @@ impl World {
             if session.has_lost_durable_writes(change.chunk.0, dropped) {
                 continue;
             }
+            let copies = usize::from(session.settings().copies);
+            let neutral = |node| session.is_connected(node) && old.in_sync().all(|m| m.location.node != node);
+            let breaks_tie = change.cause != ChangeCause::TooSlow && self.hosts.iter().any(|h| neutral(h.id));
+            let required = match (one_suffices, breaks_tie) {
+                (true, _) => 1,
+                (false, true) => copies.div_ceil(2),
+                (false, false) => copies / 2 + 1,
+            };
             let stay = change.members.iter().filter(|m| m.in_sync());
             let witnesses = stay.filter(|m| session.is_witness(change.chunk.0, m.location.drive)).count();
             if !self.properties.evidence.checked.insert((branch, epoch, change.chunk, change.from, dropped)) {

@@ -106,12 +106,13 @@ impl World {
     fn pending_branch_work(&mut self, branch: BranchId) -> Option<String> {
         let row = &self.metad.state.branches()[&branch];
         let (kept, head) = (self.metad.state.retained(branch), row.generation);
+        let copies = usize::from(row.class.copies);
         if row.phase != meta::Phase::Ready {
             return Some(format!("{branch} is not ready"));
         }
         for (chunk, config) in self.metad.configurations(branch) {
             let in_sync = config.in_sync_count();
-            if in_sync < 3 || config.members.iter().any(|m| !m.in_sync()) {
+            if in_sync != copies || config.members.iter().any(|m| !m.in_sync()) {
                 return Some(format!("{branch} {chunk}: {in_sync} in-sync of {:?}", config.members));
             }
             for m in config.in_sync() {

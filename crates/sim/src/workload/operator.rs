@@ -11,8 +11,8 @@ use crate::rng::Rng;
 use crate::workload::layout::{CHUNK_BLOCKS, Layout};
 use crate::workload::offline::OfflineOp;
 use crate::world::{Phase, Scheduled, World};
-use meta::AdminRequest;
 use meta::admin::{ShrinkOptions, SnapshotName, SnapshotSpec};
+use meta::{AdminRequest, ClassChange};
 use oracle::{Entry, SnapshotNumber};
 use proto::limits::{BLOCK, FULL_PERCENT_DEFAULT};
 use proto::{BranchId, Generation, Span};
@@ -194,6 +194,15 @@ impl World {
         }
         // Keep checking, because a metadata restore can undo a resize that no guest has seen yet.
         self.schedule_step(Span::millis(500), FaultStep::Grow { volume: v });
+    }
+
+    /// Gives a random volume a random number of copies.
+    pub fn change_copies(&mut self) {
+        if self.phase == Phase::Faults {
+            let volume = self.random_volume();
+            let change = ClassChange { copies: Some(self.rng.pick(&[1, 2, 2, 3, 3, 4])), min_in_sync: None };
+            self.submit_admin(AdminRequest::VolumeSet { name: self.volumes[volume].name.clone(), change });
+        }
     }
 
     /// Resizes a random volume without cutting into its guest's region. Growing is online and shrinking is

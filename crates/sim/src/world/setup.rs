@@ -73,17 +73,32 @@ impl World {
         }
     }
 
+    /// Returns whether the volumes may be requested. If the scenario creates them during an outage, this
+    /// first kills a node, once metad knows all drives to be up.
+    fn prepare_creation(&mut self) -> bool {
+        let Some(lead) = self.scenario.redundancy.outage_before_creation else {
+            return self.hosts.iter().all(|h| h.runs());
+        };
+        let state = &self.metad.state;
+        let all_up = state.drives().iter().all(|(id, d)| !d.mounts.is_empty() && !state.drive_down(*id));
+        if all_up && self.hosts.iter().all(|h| h.last_fault == Time::ZERO) {
+            let (host, downtime) = (self.rng.index(self.hosts.len()), Span::secs(self.rng.within(4, 12)));
+            self.crash_for(host, downtime);
+        }
+        self.hosts.iter().any(|h| h.last_fault > Time::ZERO && self.now.since(h.last_fault) >= lead)
+    }
+
     /// Requests the missing volumes. Once all are ready, starts the workload and schedules the faults.
     fn create_volumes(&mut self) {
-        let all_run = self.hosts.iter().all(|h| h.runs());
+        let may_create = self.prepare_creation();
         for v in 0..self.volumes.len() {
             let name = self.volumes[v].name.clone();
-            if self.metad.branch(&name).is_none() && all_run {
+            if self.metad.branch(&name).is_none() && may_create {
                 let request = AdminRequest::VolumeCreate {
                     name,
                     size: self.scenario.initial_size(&self.volumes[v].layout),
                     chunk_shift: Some(proto::limits::CHUNK_SHIFT_MIN),
-                    class: Class::of_copies(3),
+                    class: Class::of_copies(self.scenario.redundancy.copies[v]),
                     prefer: None,
                 };
                 self.admin(request);
@@ -109,6 +124,10 @@ impl World {
             }
             if self.scenario.has_views() {
                 self.schedule(after_surge(Span::millis(20)), Scheduled::Operator);
+            }
+            for _ in 0..self.scenario.redundancy.changes {
+                let after = Span(self.rng.below(self.scenario.duration.0));
+                self.schedule_step(after_surge(after), FaultStep::ChangeCopies);
             }
             for _ in 0..self.scenario.fault_count {
                 let after = Span(self.rng.below(self.scenario.duration.0));
