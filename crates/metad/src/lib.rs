@@ -17,6 +17,7 @@
 //! - Rows are committed in the same transaction as the applied index.
 //! - Votes and log entries reach the disk in the order in which Raft submitted them.
 //! - Reads are served only after the leader has confirmed its leadership with a quorum.
+//! - A member that the others cannot connect to neither disturbs the leader nor leads.
 //! - Raft messages that are addressed to another metad or another cluster are rejected.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]

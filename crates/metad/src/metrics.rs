@@ -1,24 +1,20 @@
 //! The HTTP server for `/metrics` and `/healthz`. Both pages are derived from Raft's own metrics.
 
 use crate::raft::types::{LogId, Metrics};
-use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::get;
 use daemon::metrics::{CONTENT_TYPE, Page, Value};
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 
-type Source = watch::Receiver<Metrics>;
-
-/// Serves both pages until the process exits.
-pub async fn serve(listener: TcpListener, source: Source) {
+/// Serves both pages until the process exits. `source` returns the current metrics.
+pub async fn serve(listener: TcpListener, source: impl Fn() -> Metrics + Clone + Send + Sync + 'static) {
+    let for_health = source.clone();
     let router = axum::Router::new()
-        .route("/metrics", get(async |State(raft): State<Source>| (CONTENT_TYPE, render(&raft.borrow()))))
-        .route("/healthz", get(async |State(raft): State<Source>| health(&raft.borrow())))
-        .with_state(source);
+        .route("/metrics", get(move || async move { (CONTENT_TYPE, render(&source())) }))
+        .route("/healthz", get(move || async move { health(&for_health()) }));
     // tonic's server can run any axum router, which saves linking a second HTTP server.
     let server = Server::builder().accept_http1(true).add_routes(router.into());
     if let Err(error) = server.serve_with_incoming(TcpIncoming::from(listener)).await {
@@ -68,8 +64,8 @@ mod tests {
     async fn serves_both_pages_and_rejects_other_requests() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (raft, source) = watch::channel(Metrics::new_initial(3));
-        tokio::spawn(serve(listener, source));
+        let (raft, source) = tokio::sync::watch::channel(Metrics::new_initial(3));
+        tokio::spawn(serve(listener, move || source.borrow().clone()));
         let expect = async |request: &str, status: u16| {
             let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
             let request = format!("{request} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");

@@ -4,8 +4,8 @@ use crate::config::Config;
 use crate::driver::Driver;
 use crate::metrics;
 use crate::raft::database::Db;
-use crate::raft::network::{ClusterCell, Network};
-use crate::raft::responsiveness::Responsiveness;
+use crate::raft::election::Elections;
+use crate::raft::network::{Network, Transport};
 use crate::raft::snapshot::Snapshots;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::Raft;
@@ -25,7 +25,6 @@ use api::v1::node_service_server::NodeServiceServer;
 use api::v1::raft_service_server::RaftServiceServer;
 use meta::MetaState;
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -78,32 +77,31 @@ impl Metad {
         })
         .await??;
 
-        let cluster = ClusterCell::default();
-        let responsiveness = Responsiveness::default();
-        let handle = Arc::new(OnceLock::new());
+        let transport = Transport::new(config.id);
         let (calls, machine) = mpsc::channel(16);
-        let driver = Driver::start(state, machine, handle.clone(), cluster.clone());
+        let driver = Driver::start(state, machine, transport.raft.clone(), transport.cluster.clone());
         let raft = Raft::new(
             config.id,
             settings(config.heartbeat_ms, config.election_ms)?,
-            Network::new(config.id, cluster.clone(), responsiveness.clone(), handle.clone()),
+            Network::new(transport.clone()),
             LogStore::new(db.clone()),
             StateMachine::new(db.clone(), snapshots.clone(), calls),
         )
         .await
         .context("cannot start Raft")?;
-        handle.set(raft.clone()).map_err(|_| anyhow!("the Raft handle was already set"))?;
-        let leadership =
-            Leadership::new(config.id, raft.clone(), Duration::from_millis(3 * config.election_ms));
+        transport.raft.set(raft.clone()).map_err(|_| anyhow!("the Raft handle was already set"))?;
+        let elections = Elections::new(raft.clone(), transport.clone());
+        tokio::spawn(elections.clone().run());
+        let timeout = Duration::from_millis(3 * config.election_ms);
+        let leadership = Leadership::new(raft.clone(), transport.clone(), elections.clone(), timeout);
         tokio::spawn(leadership.clone().follow(driver.clone()));
         let members = Members {
             id: config.id,
             address: address.clone(),
             raft: raft.clone(),
             leadership: leadership.clone(),
-            cluster: cluster.clone(),
-            responsiveness,
-            peer_timeout: Duration::from_millis(3 * config.election_ms),
+            transport: transport.clone(),
+            peer_timeout: timeout,
         };
         let claims = Claims::default();
         let backups = Backups {
@@ -121,7 +119,7 @@ impl Metad {
             metrics,
             cluster: ClusterRpc { driver: driver.clone(), leadership: leadership.clone(), members, backups },
             node: NodeRpc { driver, leadership, claims },
-            peers: RaftRpc::new(config.id, cluster, raft.clone(), snapshots),
+            peers: RaftRpc::new(transport, elections, raft.clone(), snapshots),
             raft,
             _state_dir: dir,
         })
@@ -133,7 +131,8 @@ impl Metad {
     /// Fails if the gRPC server fails or Raft stops by itself, for example after a storage error.
     pub async fn serve(self, stop: impl Future<Output = ()> + Send + 'static) -> anyhow::Result<()> {
         if let Some(listener) = self.metrics {
-            tokio::spawn(metrics::serve(listener, self.raft.metrics()));
+            let leadership = self.node.leadership.clone();
+            tokio::spawn(metrics::serve(listener, move || leadership.metrics()));
         }
         let (drained, drain) = tokio::sync::oneshot::channel();
         let stop = async move {

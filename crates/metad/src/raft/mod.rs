@@ -1,9 +1,11 @@
 //! The storage, network and state machine adapters that openraft needs to replicate commands.
 //!
 //! The log and the state share one redb database (`database`). Snapshots are separate files (`snapshot`), and
-//! messages travel over gRPC (`network`).
+//! messages travel over gRPC (`network`). `election` replaces openraft's election timer.
 
+pub(crate) mod addresses;
 pub(crate) mod database;
+pub(crate) mod election;
 mod encoding;
 mod log_store;
 pub(crate) mod network;
@@ -34,6 +36,8 @@ pub(crate) fn settings(heartbeat_ms: u64, election_ms: u64) -> Result<Arc<Config
         heartbeat_interval: heartbeat_ms,
         election_timeout_min: election_ms,
         election_timeout_max: election_ms * 9 / 5,
+        // `election` starts the elections.
+        enable_elect: false,
         max_payload_entries: 300,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_EVERY),
         max_in_snapshot_log_to_keep: RETAINED_ENTRIES,

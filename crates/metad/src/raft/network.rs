@@ -3,6 +3,7 @@
 //! Each message is an opaque payload in an envelope that names the sender, the receiver and the cluster.
 //! `rpc::raft` validates the envelope and then calls the receiving functions at the end of this file.
 
+use super::addresses::Addresses;
 use super::responsiveness::Responsiveness;
 use super::snapshot::SnapshotFile;
 use super::types::{MetadId, Raft, SnapshotMeta, StorageIOError, Types, Vote};
@@ -23,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
@@ -60,17 +62,116 @@ pub fn channel(address: &str) -> Result<Channel, tonic::transport::Error> {
 /// every leadership confirmation, and thus for every admin request, so the clients must share the connection.
 type SharedConnection = Arc<Mutex<Option<RaftServiceClient<Channel>>>>;
 
+/// The state that everything which sends or receives Raft messages shares. Clones share it too.
+#[derive(Clone)]
+pub struct Transport {
+    /// This metad's id.
+    pub id: MetadId,
+    pub cluster: ClusterCell,
+    pub responsiveness: Responsiveness,
+    pub addresses: Addresses,
+    pub raft: RaftCell,
+    /// While set, no log entries and heartbeats are sent. It starts set, because a restarted leader resumes its
+    /// role before it knows whether the others can still connect to it.
+    muted: Arc<AtomicBool>,
+}
+
+impl Transport {
+    pub fn new(id: MetadId) -> Transport {
+        Transport {
+            id,
+            cluster: ClusterCell::default(),
+            responsiveness: Responsiveness::default(),
+            addresses: Addresses::default(),
+            raft: RaftCell::default(),
+            muted: Arc::new(AtomicBool::new(true)),
+        }
+    }
+
+    pub fn set_muted(&self, muted: bool) {
+        self.muted.store(muted, Ordering::Relaxed);
+    }
+
+    /// Returns false if `theirs`, a cluster id in its wire form, is known to differ from this metad's.
+    pub fn may_be_same_cluster(&self, theirs: &[u8]) -> bool {
+        let ours = cluster_bytes(&self.cluster);
+        ours.is_empty() || theirs.is_empty() || ours == theirs
+    }
+
+    /// Returns the current address of a member.
+    pub fn address_of(&self, id: MetadId) -> Option<String> {
+        let stored = self.raft.get()?.metrics().borrow().membership_config.clone();
+        stored.membership().get_node(&id).map(|node| self.addresses.resolve(id, &node.addr))
+    }
+
+    fn envelope(&self, to: MetadId) -> RaftEnvelope {
+        let cluster = cluster_bytes(&self.cluster);
+        let (mut voter, mut last_log_index) = (false, 0);
+        if let Some(raft) = self.raft.get() {
+            let metrics = raft.metrics();
+            let m = metrics.borrow();
+            voter = m.membership_config.membership().voter_ids().any(|id| id == to);
+            last_log_index = m.last_log_index.unwrap_or(0);
+        }
+        RaftEnvelope { to, from: self.id, cluster, voter, last_log_index }
+    }
+
+    fn request(&self, to: MetadId, payload: Vec<u8>, timeout: Duration) -> tonic::Request<RaftRequest> {
+        let mut call = tonic::Request::new(RaftRequest { envelope: Some(self.envelope(to)), payload });
+        call.set_timeout(timeout);
+        call
+    }
+
+    /// Sends a probe on a connection of its own. Returns `None` if there is no response.
+    pub async fn probe(&self, to: MetadId, payload: Vec<u8>, timeout: Duration) -> Option<Vec<u8>> {
+        let mut client = connect(to, &self.address_of(to)?)?;
+        // An acting leader judges its peers by the replication traffic, whose failure a probe must not hide.
+        let leads =
+            self.raft.get()?.metrics().borrow().state.is_leader() && !self.muted.load(Ordering::Relaxed);
+        let tracker = if leads { &Responsiveness::default() } else { &self.responsiveness };
+        tracker.record_request(to, Instant::now());
+        let result =
+            tokio::time::timeout(timeout, client.probe(self.request(to, payload, timeout))).await.ok()?;
+        let response = result.inspect_err(|status| tracker.record_error(to, status.message())).ok()?;
+        tracker.record_response(to);
+        Some(response.into_inner().payload)
+    }
+
+    /// Overrides addresses on this metad, and on every other member that responds within `timeout`.
+    pub async fn readdress(&self, addresses: BTreeMap<MetadId, String>, timeout: Duration) {
+        let payload = encode(&addresses);
+        self.addresses.set(addresses);
+        let Some(stored) = self.raft.get().map(|raft| raft.metrics().borrow().membership_config.clone())
+        else {
+            return;
+        };
+        let mut calls = tokio::task::JoinSet::new();
+        for (&id, node) in stored.nodes().filter(|(id, _)| **id != self.id) {
+            let Some(mut client) = connect(id, &self.addresses.resolve(id, &node.addr)) else { continue };
+            let request = self.request(id, payload.clone(), timeout);
+            calls.spawn(async move { tokio::time::timeout(timeout, client.readdress(request)).await });
+        }
+        calls.join_all().await;
+    }
+}
+
+/// Creates a client for metad `id`, or returns `None` if its address is invalid.
+fn connect(id: MetadId, address: &str) -> Option<RaftServiceClient<Channel>> {
+    let channel = channel(address)
+        .inspect_err(|error| tracing::error!(metad = id, address, %error, "invalid metad address"))
+        .ok()?;
+    let client = RaftServiceClient::new(channel);
+    Some(client.max_decoding_message_size(api::MESSAGE_MAX).max_encoding_message_size(api::MESSAGE_MAX))
+}
+
 /// Creates the clients that openraft uses to reach its peers.
 pub struct Network {
-    id: MetadId,
-    cluster: ClusterCell,
-    responsiveness: Responsiveness,
-    raft: RaftCell,
+    transport: Transport,
     connections: BTreeMap<(MetadId, String), SharedConnection>,
 }
 impl Network {
-    pub fn new(id: MetadId, cluster: ClusterCell, responsiveness: Responsiveness, raft: RaftCell) -> Network {
-        Network { id, cluster, responsiveness, raft, connections: BTreeMap::new() }
+    pub fn new(transport: Transport) -> Network {
+        Network { transport, connections: BTreeMap::new() }
     }
 }
 
@@ -82,44 +183,27 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, target: MetadId, node: &BasicNode) -> Peer {
-        self.connections.retain(|(to, address), _| *to != target || *address == node.addr);
-        let shared = self.connections.entry((target, node.addr.clone())).or_default().clone();
-        let known = connection(&shared).clone();
-        let client = known.or_else(|| match channel(&node.addr) {
-            Ok(c) => {
-                let client = RaftServiceClient::new(c)
-                    .max_decoding_message_size(api::MESSAGE_MAX)
-                    .max_encoding_message_size(api::MESSAGE_MAX);
-                *connection(&shared) = Some(client.clone());
-                Some(client)
-            }
-            Err(e) => {
-                tracing::error!(metad = target, address = node.addr, error = %e, "invalid metad address");
-                None
-            }
-        });
-        Peer {
-            from: self.id,
-            to: target,
-            cluster: self.cluster.clone(),
-            client,
-            shared,
-            responsiveness: self.responsiveness.clone(),
-            raft: self.raft.clone(),
-        }
+        let address = self.transport.addresses.resolve(target, &node.addr);
+        self.connections.retain(|(to, known), _| *to != target || *known == address);
+        let shared = self.connections.entry((target, address.clone())).or_default().clone();
+        let client = {
+            let mut known = connection(&shared);
+            *known = known.take().or_else(|| connect(target, &address));
+            known.clone()
+        };
+        Peer { to: target, address, client, shared, transport: self.transport.clone() }
     }
 }
 
 /// A client for one other metad.
 pub struct Peer {
-    from: MetadId,
     to: MetadId,
-    cluster: ClusterCell,
+    /// The address that `client` connects to.
+    address: String,
     /// `None` if the peer's address is invalid.
     client: Option<RaftServiceClient<Channel>>,
     shared: SharedConnection,
-    responsiveness: Responsiveness,
-    raft: RaftCell,
+    transport: Transport,
 }
 
 /// The reason why a call to a peer produced no response.
@@ -133,6 +217,8 @@ pub enum CallError {
     Refused(MetadId, Box<Status>),
     #[error("cannot decode the response of metad {0}: {1}")]
     Malformed(MetadId, postcard::Error),
+    #[error("the other metads may be unable to connect to this leader")]
+    Muted,
     #[error("request to metad {0} timed out")]
     TimedOut(MetadId),
 }
@@ -157,30 +243,16 @@ impl From<CallError> for StreamingError<Types, Fatal<MetadId>> {
     }
 }
 
-fn encode<T: Serialize>(value: &T) -> Vec<u8> {
+pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     postcard::to_stdvec(value).expect("writing to a vector does not fail")
 }
 
 impl Peer {
-    fn envelope(&self) -> RaftEnvelope {
-        let cluster = cluster_bytes(&self.cluster);
-        let (mut voter, mut last_log_index) = (false, 0);
-        if let Some(raft) = self.raft.get() {
-            let metrics = raft.metrics();
-            let m = metrics.borrow();
-            voter = m.membership_config.membership().voter_ids().any(|id| id == self.to);
-            last_log_index = m.last_log_index.unwrap_or(0);
+    /// Returns the client. A leader keeps its `Peer`s for its whole term, so they must follow an override.
+    fn client(&mut self) -> Result<RaftServiceClient<Channel>, CallError> {
+        if let Some(address) = self.transport.addresses.get(self.to).filter(|new| *new != self.address) {
+            (self.client, self.address) = (connect(self.to, &address), address);
         }
-        RaftEnvelope { to: self.to, from: self.from, cluster, voter, last_log_index }
-    }
-
-    fn call(&self, payload: Vec<u8>, time: Duration) -> tonic::Request<RaftRequest> {
-        let mut call = tonic::Request::new(RaftRequest { envelope: Some(self.envelope()), payload });
-        call.set_timeout(time);
-        call
-    }
-
-    fn client(&self) -> Result<RaftServiceClient<Channel>, CallError> {
         self.client.clone().ok_or(CallError::Address(self.to))
     }
 
@@ -193,7 +265,8 @@ impl Peer {
     where
         E: DeserializeOwned,
     {
-        let result = result.inspect_err(|status| self.responsiveness.record_error(self.to, status.message()));
+        let result = result
+            .inspect_err(|status| self.transport.responsiveness.record_error(self.to, status.message()));
         let bytes = result.map_err(|s| match s.code() {
             Code::FailedPrecondition | Code::InvalidArgument => CallError::Refused(self.to, Box::new(s)),
             _ => {
@@ -214,11 +287,14 @@ impl RaftNetwork<Types> for Peer {
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<MetadId>> {
-        let call = self.call(encode(&rpc), option.hard_ttl());
-        self.responsiveness.record_request(self.to, Instant::now());
+        if self.transport.muted.load(Ordering::Relaxed) {
+            return Err(CallError::Muted.into());
+        }
+        let call = self.transport.request(self.to, encode(&rpc), option.hard_ttl());
+        self.transport.responsiveness.record_request(self.to, Instant::now());
         let result = self.client()?.append(call).await;
         let response = self.decode_response::<_, RaftError<MetadId>>(result)?;
-        self.responsiveness.record_response(self.to);
+        self.transport.responsiveness.record_response(self.to);
         response.map_err(|e| RPCError::RemoteError(RemoteError::new(self.to, e)))
     }
 
@@ -227,11 +303,11 @@ impl RaftNetwork<Types> for Peer {
         rpc: VoteRequest<MetadId>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<MetadId>> {
-        let call = self.call(encode(&rpc), option.hard_ttl());
-        self.responsiveness.record_request(self.to, Instant::now());
+        let call = self.transport.request(self.to, encode(&rpc), option.hard_ttl());
+        self.transport.responsiveness.record_request(self.to, Instant::now());
         let result = self.client()?.vote(call).await;
         let response = self.decode_response::<_, RaftError<MetadId>>(result)?;
-        self.responsiveness.record_response(self.to);
+        self.transport.responsiveness.record_response(self.to);
         response.map_err(|e| RPCError::RemoteError(RemoteError::new(self.to, e)))
     }
 
@@ -244,7 +320,7 @@ impl RaftNetwork<Types> for Peer {
     ) -> Result<SnapshotResponse<MetadId>, StreamingError<Types, Fatal<MetadId>>> {
         let (parts, stream) = mpsc::channel(4);
         let head = SnapshotHead {
-            envelope: Some(self.envelope()),
+            envelope: Some(self.transport.envelope(self.to)),
             payload: encode(&SnapshotCall { vote, meta: snapshot.meta }),
         };
         let reader = tokio::task::spawn_blocking(move || send_parts(head, &snapshot.snapshot, &parts));
@@ -259,7 +335,7 @@ impl RaftNetwork<Types> for Peer {
         }
         let result = result.map_err(|_| CallError::TimedOut(self.to))?;
         let response = self.decode_response::<_, Fatal<MetadId>>(result)?;
-        self.responsiveness.record_response(self.to);
+        self.transport.responsiveness.record_response(self.to);
         response.map_err(|e| StreamingError::RemoteError(RemoteError::new(self.to, e)))
     }
 

@@ -219,6 +219,11 @@ impl ClusterService for ClusterRpc {
         Ok(Response::new(Done {}))
     }
 
+    async fn set_metad_addresses(&self, request: Request<v1::SetMetadAddressesRequest>) -> RpcResult<Done> {
+        self.members.set_addresses(&request.into_inner().members).await?;
+        Ok(Response::new(Done {}))
+    }
+
     async fn remove_metad(&self, request: Request<v1::RemoveMetadRequest>) -> RpcResult<Done> {
         self.members.remove(request.into_inner().id).await?;
         Ok(Response::new(Done {}))

@@ -4,6 +4,8 @@
 //! the state to catch up, which makes a following read linearizable.
 
 use crate::driver::Driver;
+use crate::raft::election::Elections;
+use crate::raft::network::Transport;
 use crate::raft::types::{MetadId, Metrics, Raft};
 use api::error;
 use openraft::ServerState;
@@ -22,6 +24,8 @@ pub struct Leadership {
     id: MetadId,
     raft: Raft,
     metrics: watch::Receiver<Metrics>,
+    transport: Transport,
+    elections: Elections,
     /// A leader that has had no response from a quorum for this long stops acting as the leader.
     quorum_timeout: Duration,
     /// Whether the driver is acting as the leader. Requests are forwarded to it only then.
@@ -33,13 +37,24 @@ fn applied(metrics: &Metrics) -> u64 {
 }
 
 impl Leadership {
-    pub fn new(id: MetadId, raft: Raft, quorum_timeout: Duration) -> Leadership {
+    pub fn new(
+        raft: Raft,
+        transport: Transport,
+        elections: Elections,
+        quorum_timeout: Duration,
+    ) -> Leadership {
         let metrics = raft.metrics();
-        Leadership { id, raft, metrics, quorum_timeout, acting: Arc::new(watch::Sender::new(false)) }
+        let acting = Arc::new(watch::Sender::new(false));
+        Leadership { id: transport.id, raft, metrics, transport, elections, quorum_timeout, acting }
     }
 
     pub fn metrics(&self) -> Metrics {
-        self.metrics.borrow().clone()
+        self.elections.metrics()
+    }
+
+    /// Returns the addresses of all members.
+    pub fn member_addresses(&self) -> Vec<String> {
+        self.metrics.borrow().membership_config.nodes().map(|(_, node)| node.addr.clone()).collect()
     }
 
     /// Returns the index of the last applied entry.
@@ -74,12 +89,8 @@ impl Leadership {
 
     /// Always fails, with the leader's address if it is known.
     fn redirect(&self) -> Result<(), Status> {
-        let metrics = self.metrics.borrow();
-        let leader = metrics
-            .current_leader
-            .filter(|id| *id != self.id)
-            .and_then(|id| metrics.membership_config.membership().get_node(&id).map(|n| n.addr.clone()));
-        Err(error::not_leader(leader))
+        let leader = self.metrics().current_leader.filter(|id| *id != self.id);
+        Err(error::not_leader(leader.and_then(|id| self.transport.address_of(id))))
     }
 
     /// Confirms leadership with a quorum. On success, the state contains everything that was committed before

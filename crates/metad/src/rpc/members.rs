@@ -1,4 +1,4 @@
-//! Membership of the Raft group: forming it, adding and removing metads, and reporting its health.
+//! Membership of the Raft group: forming it, adding, moving and removing metads, and reporting its health.
 //!
 //! Every new member is contacted first to verify its id and cluster, because a wrong member could cost the
 //! group its quorum.
@@ -7,8 +7,7 @@ use super::dry_run;
 use super::internal;
 use super::leadership::Leadership;
 use super::quorum::{self, Peer};
-use crate::raft::network::{ClusterCell, channel, cluster_bytes};
-use crate::raft::responsiveness::Responsiveness;
+use crate::raft::network::{Transport, channel, cluster_bytes};
 use crate::raft::types::{MetadId, Metrics, Raft};
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::{ErrorDetail, HealthCheck, MetadInfo, MetadMember, MetadRequest};
@@ -23,6 +22,8 @@ use tonic::{Code, Status};
 const FIRST_ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a prospective member to report its identity.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for the other members to accept new addresses.
+const READDRESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for a new member to catch up with the log.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -34,8 +35,7 @@ pub struct Members {
     pub address: String,
     pub raft: Raft,
     pub leadership: Leadership,
-    pub cluster: ClusterCell,
-    pub responsiveness: Responsiveness,
+    pub transport: Transport,
     /// A peer that has not responded for this long is reported as down.
     pub peer_timeout: Duration,
 }
@@ -47,6 +47,11 @@ fn refuse(status: Code, code: u32, exit: u8, message: String, cause: &str, fix: 
 
 fn wrong_metad(text: String, cause: &str) -> Status {
     refuse(Code::FailedPrecondition, 1904, exit::PRECONDITION, text, cause, "blockctl cluster status")
+}
+
+fn not_a_member(id: MetadId) -> Status {
+    let (text, cause) = (format!("metad {id} not found"), "it is not a member of the Raft group");
+    refuse(Code::NotFound, 1905, exit::NOT_FOUND, text, cause, "blockctl cluster status")
 }
 
 fn check_address(id: MetadId, address: &str) -> Result<(), Status> {
@@ -120,7 +125,7 @@ impl Members {
         MetadInfo {
             id: self.id,
             address: self.address.clone(),
-            cluster: cluster_bytes(&self.cluster),
+            cluster: cluster_bytes(&self.transport.cluster),
             role: role.into(),
             term: metrics.current_term,
             leader,
@@ -150,7 +155,7 @@ impl Members {
 
     /// Returns the lag and responsiveness of each member. The values are meaningful only on the leader.
     fn peers(&self, metrics: &Metrics) -> BTreeMap<MetadId, Peer> {
-        let unresponsive = self.responsiveness.unresponsive(Instant::now(), self.peer_timeout);
+        let unresponsive = self.transport.responsiveness.unresponsive(Instant::now(), self.peer_timeout);
         let last = metrics.last_log_index.unwrap_or(0);
         let peer = |(id, node): (&MetadId, &BasicNode)| {
             let matched =
@@ -205,10 +210,7 @@ impl Members {
         let metrics = self.leadership.metrics();
         let membership = metrics.membership_config.membership();
         if membership.voter_ids().any(|v| v == id) {
-            if membership.get_node(&id) == Some(&node) {
-                return Ok(());
-            }
-            return self.change(ChangeMembers::SetNodes(BTreeMap::from([(id, node)]))).await;
+            return self.readdress(BTreeMap::from([(id, node)])).await;
         }
         dry_run::stop()?;
         let behind =
@@ -225,6 +227,33 @@ impl Members {
             .await
             .map_err(|_| behind())?;
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id]))).await
+    }
+
+    /// Changes the addresses of members, which must be running at the new ones.
+    pub async fn set_addresses(&self, members: &[MetadMember]) -> Result<(), Status> {
+        let nodes = index_members(members)?;
+        for (id, node) in &nodes {
+            self.verify(*id, &node.addr).await?;
+        }
+        self.readdress(nodes).await
+    }
+
+    /// Makes all members use the addresses at once, so that they can elect a leader if they have none. Only the
+    /// leader then records them. Any other metad redirects the caller, who repeats the call.
+    async fn readdress(&self, nodes: BTreeMap<MetadId, BasicNode>) -> Result<(), Status> {
+        dry_run::stop()?;
+        let addresses = nodes.iter().map(|(id, node)| (*id, node.addr.clone())).collect();
+        self.transport.readdress(addresses, READDRESS_TIMEOUT).await;
+        self.leadership.confirm().await?;
+        let metrics = self.leadership.metrics();
+        let membership = metrics.membership_config.membership();
+        if let Some(id) = nodes.keys().find(|id| membership.get_node(id).is_none()) {
+            return Err(not_a_member(*id));
+        }
+        if nodes.iter().all(|(id, node)| membership.get_node(id) == Some(node)) {
+            return Ok(());
+        }
+        self.change(ChangeMembers::SetNodes(nodes)).await
     }
 
     /// Verifies all initial members concurrently and returns the first error.
@@ -273,7 +302,7 @@ impl Members {
                 format!("the metad at {address} has id {}, not {id}", info.id),
                 "the id must match the one in that metad's metad.toml",
             )
-        } else if !info.cluster.is_empty() && info.cluster != cluster_bytes(&self.cluster) {
+        } else if !info.cluster.is_empty() && info.cluster != cluster_bytes(&self.transport.cluster) {
             (format!("metad {id} belongs to another cluster"), "its state_dir is not empty")
         } else {
             return Ok(info);
@@ -287,15 +316,7 @@ impl Members {
         let metrics = self.leadership.metrics();
         let membership = metrics.membership_config.membership();
         if membership.get_node(&id).is_none() {
-            let text = format!("metad {id} not found");
-            return Err(refuse(
-                Code::NotFound,
-                1905,
-                exit::NOT_FOUND,
-                text,
-                "it is not a member of the Raft group",
-                "blockctl cluster status",
-            ));
+            return Err(not_a_member(id));
         }
         if membership.voter_ids().any(|v| v == id) {
             if membership.voter_ids().count() == 1 {

@@ -34,8 +34,9 @@ impl Peer {
             Some(duration) => {
                 let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
                 let action = format!(
-                    "start it; if it is permanently lost, run blockctl cluster leave --id {id} and then \
-                     add a replacement with blockctl cluster join"
+                    "start it; if its address has changed, run blockctl cluster set-address {id}=HOST:PORT; if it \
+                     is permanently lost, run blockctl cluster leave --id {id} and then add a replacement with \
+                     blockctl cluster join"
                 );
                 let text = format!("metad {id} at {address} is not responding");
                 ("METAD_DOWN", text, Some(wall_ms.saturating_sub(ms)), action)

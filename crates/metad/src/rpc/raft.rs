@@ -1,9 +1,10 @@
 //! Implements `RaftService`: validates the envelope of a peer's message and passes the payload to Raft.
 
 use super::internal;
-use crate::raft::network::{self, ClusterCell, SnapshotCall, cluster_bytes};
+use crate::raft::election::Elections;
+use crate::raft::network::{self, SnapshotCall, Transport};
 use crate::raft::snapshot::{SnapshotFile, Snapshots};
-use crate::raft::types::{MetadId, Raft};
+use crate::raft::types::Raft;
 use api::v1::raft_service_server::RaftService;
 use api::v1::snapshot_part::Part;
 use api::v1::{RaftEnvelope, RaftRequest, RaftResponse, SnapshotHead, SnapshotPart};
@@ -16,8 +17,8 @@ use tonic::{Request, Response, Status, Streaming};
 const INITIAL_ENTRIES: u64 = 16;
 
 pub struct RaftRpc {
-    id: MetadId,
-    cluster: ClusterCell,
+    transport: Transport,
+    elections: Elections,
     raft: Raft,
     snapshots: Snapshots,
     /// Caches that Raft is initialized, meaning that this metad has a log entry or has voted.
@@ -27,10 +28,10 @@ pub struct RaftRpc {
 }
 
 impl RaftRpc {
-    pub fn new(id: MetadId, cluster: ClusterCell, raft: Raft, snapshots: Snapshots) -> RaftRpc {
+    pub fn new(transport: Transport, elections: Elections, raft: Raft, snapshots: Snapshots) -> RaftRpc {
         RaftRpc {
-            id,
-            cluster,
+            transport,
+            elections,
             raft,
             snapshots,
             initialized: AtomicBool::new(false),
@@ -43,12 +44,11 @@ impl RaftRpc {
     async fn check(&self, envelope: Option<&RaftEnvelope>) -> Result<(), Status> {
         let envelope =
             envelope.ok_or_else(|| Status::invalid_argument("the Raft message has no envelope"))?;
-        if envelope.to != self.id {
-            let text = format!("this is metad {}, not {}", self.id, envelope.to);
+        if envelope.to != self.transport.id {
+            let text = format!("this is metad {}, not {}", self.transport.id, envelope.to);
             return Err(Status::failed_precondition(text));
         }
-        let ours = cluster_bytes(&self.cluster);
-        if !ours.is_empty() && !envelope.cluster.is_empty() && ours != envelope.cluster {
+        if !self.transport.may_be_same_cluster(&envelope.cluster) {
             return Err(Status::failed_precondition("this metad belongs to another cluster"));
         }
         if envelope.voter && envelope.last_log_index > INITIAL_ENTRIES {
@@ -68,7 +68,7 @@ impl RaftRpc {
             self.initialized.store(true, Ordering::Relaxed);
             return Ok(());
         }
-        let id = self.id;
+        let id = self.transport.id;
         if !self.loss_logged.swap(true, Ordering::Relaxed) {
             tracing::error!(
                 "metad {id} is a cluster member but its state_dir is empty, so it will not vote or \
@@ -129,6 +129,21 @@ impl RaftService for RaftRpc {
         self.check(call.envelope.as_ref()).await?;
         let payload = network::vote(&self.raft, &call.payload).await?;
         Ok(Response::new(RaftResponse { payload }))
+    }
+
+    async fn probe(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
+        let call = request.into_inner();
+        self.check(call.envelope.as_ref()).await?;
+        let from = call.envelope.map_or(0, |envelope| envelope.from);
+        let payload = self.elections.on_probe(from, &call.payload).await?;
+        Ok(Response::new(RaftResponse { payload }))
+    }
+
+    async fn readdress(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
+        let call = request.into_inner();
+        self.check(call.envelope.as_ref()).await?;
+        self.transport.addresses.set(network::decode(&call.payload)?);
+        Ok(Response::new(RaftResponse::default()))
     }
 
     async fn snapshot(

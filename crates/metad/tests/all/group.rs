@@ -16,6 +16,8 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
+mod addresses;
+
 struct TestMetad {
     id: u64,
     address: String,
@@ -25,7 +27,11 @@ struct TestMetad {
 }
 
 async fn start(dir: &Path, id: u64) -> TestMetad {
-    let text = format!("id = {id}\nstate_dir = \"m{id}\"\naddress = \"127.0.0.1:0\"\n");
+    start_at(dir, id, "127.0.0.1").await
+}
+
+async fn start_at(dir: &Path, id: u64, ip: &str) -> TestMetad {
+    let text = format!("id = {id}\nstate_dir = \"m{id}\"\naddress = \"{ip}:0\"\n");
     let config = Config::parse(&text, &dir.join("metad.toml")).unwrap();
     let metad = Metad::start(&config).await.unwrap();
     let (address, raft) = (metad.address.clone(), metad.raft.clone());

@@ -5,17 +5,20 @@ mod orphans;
 mod status;
 
 use super::job;
+use crate::change::Change;
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
 use crate::output::{Output, ago, details, list, table};
 use crate::values;
 use api::v1;
-use client::control::{Rpc, request_id};
+use client::control::{Control, Rpc, request_id};
 use serde_json::{Map, Value, json};
 use std::time::Duration;
 
 /// The time that a new metad may take to receive the cluster's state.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(90);
+/// The time that the metads may take to find each other at new addresses and elect a leader.
+const SET_ADDRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(clap::Subcommand, Debug)]
 #[command(infer_subcommands = true)]
@@ -46,6 +49,19 @@ pub enum Command {
         /// Address at which the other metads can reach the new one.
         #[arg(long, value_name = "HOST:PORT", value_parser = values::endpoint)]
         address: String,
+    },
+    /// Change the addresses of metads that have moved.
+    ///
+    /// First restart each of them with the new `address` in its metad.toml. If a majority has moved, list all
+    /// of them in one command. The command needs no leader, and contacts the new addresses by itself.
+    #[command(after_help = examples!(
+        "cluster set-address 3=10.0.0.13:7400",
+        "cluster set-address 1=10.1.0.1:7400 2=10.1.0.2:7400 3=10.1.0.3:7400",
+    ))]
+    SetAddress {
+        /// A metad's ID and its new address.
+        #[arg(value_name = "ID=HOST:PORT", value_parser = values::metad, required = true)]
+        metads: Vec<(u64, String)>,
     },
     /// Remove a metad from the cluster.
     #[command(after_help = examples!("cluster leave --id 3"))]
@@ -94,6 +110,7 @@ impl Command {
                 change.send(request, Rpc::add_metad).await?;
                 Ok(change.report(Output::message("cluster.join/1", format!("Added metad {id} at {address}"))))
             }
+            Command::SetAddress { metads } => set_addresses(context, metads).await,
             Command::Leave { id } => {
                 let action = format!("remove metad {id} from the cluster");
                 let change = context.destructive_change(&action, &id.to_string())?;
@@ -119,6 +136,18 @@ impl Command {
             Command::Config(command) => command.run(context).await,
         }
     }
+}
+
+async fn set_addresses(context: &Context, metads: Vec<(u64, String)>) -> Result<Output> {
+    let moves: Vec<String> = metads.iter().map(|(id, address)| format!("metad {id} to {address}")).collect();
+    // The usual endpoints may all be outdated.
+    let endpoints = metads.iter().map(|(_, address)| address.clone()).chain(context.endpoints()?).collect();
+    let member = |(id, address)| v1::MetadMember { id, address, voter: true, matched: None };
+    let request = v1::SetMetadAddressesRequest { members: metads.into_iter().map(member).collect() };
+    let control = Control::new(endpoints, SET_ADDRESS_TIMEOUT)?;
+    let change = Change::new(control, &format!("move {}", list(&moves)), context.dry_run);
+    change.send(request, Rpc::set_metad_addresses).await?;
+    Ok(change.report(Output::message("cluster.set-address/1", format!("Moved {}", list(&moves)))))
 }
 
 async fn init(context: &Context, name: String, metads: Vec<(u64, String)>) -> Result<Output> {

@@ -1,0 +1,239 @@
+//! Decides when this metad starts an election, and whether it may keep leading.
+//!
+//! openraft starts an election whenever heartbeats stop arriving. A member that the others cannot connect to
+//! receives none, but its own requests get through, so it would depose every leader. openraft's election timer
+//! is therefore disabled, and this module replaces it. See `docs/decisions/0027-metad-elections.md`.
+//!
+//! - Before an election, a member *probes* the voters. A voter supports it if the voter has no leader either,
+//!   has no newer log, and can connect back to the member. This is Raft's pre-vote with a reachability check.
+//! - A leader probes the voters periodically. If they respond but cannot connect back, it stops sending log
+//!   entries and heartbeats, so that they elect another leader.
+//!
+//! Probes change no state, so they cannot affect Raft's safety.
+
+use super::network::{Transport, channel, decode, encode};
+use super::types::{LogId, MetadId, Metrics, Raft, Vote};
+use api::v1::MetadRequest;
+use api::v1::cluster_service_client::ClusterServiceClient;
+use openraft::ServerState;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tonic::Status;
+
+/// A leader stops leading after this many consecutive rounds of probes that found it unreachable.
+const UNREACHABLE_ROUNDS: u32 = 5;
+
+/// The payload of a probe.
+#[derive(Clone, Serialize, Deserialize)]
+struct Probe {
+    /// The sender's address in its own membership. The receiver's membership may be older.
+    address: String,
+    /// The index and leader of the sender's last log entry. `None` if a leader sends the probe.
+    last_log: Option<LogId>,
+}
+
+/// The response to a probe.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Verdict {
+    /// The receiver cannot connect to the sender.
+    Unreachable,
+    /// The receiver can connect to the sender, but would not vote for it.
+    Reachable,
+    /// The receiver would vote for the sender.
+    Supported,
+}
+
+/// The outcome of probing all voters.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Round {
+    Passed,
+    /// There is no quorum, and at least one voter cannot connect to this metad.
+    Unreachable,
+    NoQuorum,
+}
+
+/// The election timer and the probes of one metad. Clones share their state.
+#[derive(Clone)]
+pub struct Elections {
+    raft: Raft,
+    transport: Transport,
+    /// The vote whose leader has stopped sending heartbeats to this metad.
+    lost_leader: Arc<Mutex<Option<Vote>>>,
+}
+
+impl Elections {
+    pub fn new(raft: Raft, transport: Transport) -> Elections {
+        Elections { raft, transport, lost_leader: Arc::default() }
+    }
+
+    /// Returns Raft's metrics. openraft names a leader until the next election, which never starts without a
+    /// quorum, so a metad that has lost its leader is presented as a candidate.
+    pub fn metrics(&self) -> Metrics {
+        let mut metrics = self.raft.metrics().borrow().clone();
+        if *self.lost_leader.lock().unwrap_or_else(PoisonError::into_inner) == Some(metrics.vote) {
+            (metrics.state, metrics.current_leader) = (ServerState::Candidate, None);
+        }
+        metrics
+    }
+
+    fn set_lost_leader(&self, vote: Option<Vote>) {
+        *self.lost_leader.lock().unwrap_or_else(PoisonError::into_inner) = vote;
+    }
+
+    fn heartbeat_interval(&self) -> Duration {
+        Duration::from_millis(self.raft.config().heartbeat_interval)
+    }
+
+    /// Returns how long followers refuse to vote after a heartbeat.
+    fn lease(&self) -> Duration {
+        Duration::from_millis(self.raft.config().election_timeout_max)
+    }
+
+    fn random_timeout(&self) -> Duration {
+        Duration::from_millis(self.raft.config().new_rand_election_timeout::<openraft::TokioRuntime>())
+    }
+
+    /// Returns the current vote and when it was last cast or confirmed, or `None` if Raft has stopped.
+    async fn vote(&self) -> Option<(Vote, Option<Instant>)> {
+        self.raft.with_raft_state(|state| (*state.vote_ref(), state.vote_last_modified())).await.ok()
+    }
+
+    fn last_log(&self) -> Option<LogId> {
+        self.raft.data_metrics().borrow().last_log
+    }
+
+    fn is_leader(&self) -> bool {
+        self.raft.metrics().borrow().state == ServerState::Leader
+    }
+
+    /// Runs until Raft stops.
+    pub async fn run(self) {
+        // A restarted leader resumes its role, and its metrics may not show that before Raft has responded.
+        while self.vote().await.is_some() {
+            if self.is_leader() {
+                self.lead().await;
+            } else {
+                self.transport.set_muted(false);
+                self.follow().await;
+            }
+        }
+    }
+
+    /// Checks that the voters can connect to this metad, until it is no longer the leader.
+    async fn lead(&self) {
+        let mut failures = 0;
+        while self.is_leader() && self.vote().await.is_some() {
+            let round = self.probe_voters(None, Verdict::Reachable).await;
+            match round {
+                Round::Passed => self.transport.set_muted(false),
+                Round::Unreachable if failures + 1 == UNREACHABLE_ROUNDS => {
+                    self.log_unreachable();
+                    self.transport.set_muted(true);
+                }
+                Round::Unreachable | Round::NoQuorum => {}
+            }
+            failures = if round == Round::Unreachable { failures.saturating_add(1) } else { 0 };
+            tokio::time::sleep(if round == Round::Passed { self.lease() } else { self.heartbeat_interval() })
+                .await;
+        }
+    }
+
+    /// Starts an election whenever the leader is silent and a quorum supports this metad, until it leads.
+    async fn follow(&self) {
+        let (mut timeout, mut retry_at, mut logged) = (self.random_timeout(), Instant::now(), false);
+        while let Some(before @ (vote, modified)) = self.vote().await.filter(|_| !self.is_leader()) {
+            let metrics = self.metrics();
+            let is_voter = metrics.membership_config.voter_ids().any(|id| id == metrics.id);
+            let lease = if vote.is_committed() { self.lease() } else { Duration::ZERO };
+            let due = modified.map_or(retry_at, |at| at + lease + timeout);
+            let now = Instant::now();
+            let silent = is_voter && now >= due;
+            self.set_lost_leader(silent.then_some(vote));
+            logged &= silent;
+            if !silent || now < retry_at {
+                let latest = now + if silent { self.heartbeat_interval() } else { self.lease() };
+                tokio::time::sleep_until(if is_voter { latest.min(due.max(retry_at)) } else { latest }).await;
+                continue;
+            }
+            match self.probe_voters(self.last_log(), Verdict::Supported).await {
+                // The trigger fails only if Raft has stopped, which ends the loop.
+                Round::Passed if self.vote().await == Some(before) => {
+                    drop(self.raft.trigger().elect().await);
+                    timeout = self.random_timeout();
+                }
+                Round::Unreachable if !std::mem::replace(&mut logged, true) => self.log_unreachable(),
+                _ => {}
+            }
+            retry_at = Instant::now() + self.random_timeout();
+        }
+        self.set_lost_leader(None);
+    }
+
+    fn log_unreachable(&self) {
+        let id = self.transport.id;
+        tracing::error!(
+            address = self.transport.address_of(id),
+            "other metads cannot connect to this metad, so it will not lead. Check the firewall, or, if its \
+             address has changed, run: blockctl cluster set-address {id}=HOST:PORT"
+        );
+    }
+
+    /// Probes the other voters, and passes as soon as a quorum has responded with `wanted`.
+    async fn probe_voters(&self, last_log: Option<LogId>, wanted: Verdict) -> Round {
+        let me = self.transport.id;
+        let stored = self.raft.metrics().borrow().membership_config.clone();
+        let payload = encode(&Probe { address: self.transport.address_of(me).unwrap_or_default(), last_log });
+        let mut probes = JoinSet::new();
+        for id in stored.voter_ids().filter(|id| *id != me) {
+            let (transport, payload, timeout) = (self.transport.clone(), payload.clone(), self.lease());
+            probes.spawn(async move { (id, transport.probe(id, payload, timeout).await) });
+        }
+        let (mut agreed, mut outcome) = (BTreeSet::from([me]), Round::NoQuorum);
+        let configs = stored.membership().get_joint_config();
+        while !configs.iter().all(|voters| voters.intersection(&agreed).count() * 2 > voters.len()) {
+            let Some(finished) = probes.join_next().await else { return outcome };
+            let Ok((id, Some(response))) = finished else { continue };
+            match decode(&response) {
+                Ok(Verdict::Unreachable) => outcome = Round::Unreachable,
+                Ok(verdict) if verdict == wanted => drop(agreed.insert(id)),
+                _ => {}
+            }
+        }
+        Round::Passed
+    }
+
+    /// Handles a probe from metad `from` and returns the encoded verdict.
+    pub async fn on_probe(&self, from: MetadId, payload: &[u8]) -> Result<Vec<u8>, Status> {
+        let probe: Probe = decode(payload)?;
+        let verdict = if !self.can_connect(from, &probe.address).await {
+            Verdict::Unreachable
+        } else if probe.last_log.is_some() && !self.has_leader().await && probe.last_log >= self.last_log() {
+            Verdict::Supported
+        } else {
+            Verdict::Reachable
+        };
+        Ok(encode(&verdict))
+    }
+
+    /// Returns whether metad `id` accepts a new connection at `address`.
+    async fn can_connect(&self, id: MetadId, address: &str) -> bool {
+        let Ok(channel) = channel(address) else { return false };
+        let timeout = Duration::from_millis(self.raft.config().election_timeout_min);
+        let info =
+            tokio::time::timeout(timeout, ClusterServiceClient::new(channel).metad(MetadRequest {})).await;
+        matches!(info, Ok(Ok(info)) if info.get_ref().id == id && self.transport.may_be_same_cluster(&info.get_ref().cluster))
+    }
+
+    /// Returns whether this metad has recently received a heartbeat, or leads a quorum itself.
+    async fn has_leader(&self) -> bool {
+        let since_quorum = self.raft.metrics().borrow().millis_since_quorum_ack.map(Duration::from_millis);
+        let leased = |(vote, at): (Vote, Option<Instant>)| {
+            vote.is_committed() && at.is_some_and(|at| at.elapsed() <= self.lease())
+        };
+        since_quorum.is_some_and(|age| age <= self.lease()) || self.vote().await.is_none_or(leased)
+    }
+}
