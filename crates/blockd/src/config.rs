@@ -6,13 +6,17 @@
 use daemon::config::{self, ConfigError};
 use hex::FromHex;
 use proto::limits::NAME_MAX;
-use proto::{ClusterId, NodeId};
+use proto::{ClusterId, NodeId, Span};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
+use store::event::{DeviceSettings, DiscardPolicy};
 
 /// Default of `nbd_clients`.
 const DEFAULT_NBD_CLIENTS: usize = 1024;
+/// How long space stays free before it is discarded. A busy drive reuses most of it sooner.
+const DISCARD_DELAY: Span = Span::secs(10);
 /// Maximum length of a Unix socket path in bytes: the size of `sun_path` without the terminating zero.
 pub const SOCKET_PATH_MAX: usize = 107;
 
@@ -52,8 +56,12 @@ pub struct Config {
     pub metad: Vec<String>,
     /// File with further metad addresses. It is read again on SIGHUP and when a metad cannot be reached.
     pub metad_file: Option<PathBuf>,
-    /// Drives to mount at startup, in addition to those recorded in `state_dir`.
+    /// Paths at which to look for drives at startup. `state_dir` records each drive that was found once.
     pub drives: Vec<PathBuf>,
+    /// A drive is failed if one of its I/Os takes longer than this many seconds. 0 disables the timeout.
+    pub drive_timeout_secs: u32,
+    /// The rate at which each drive discards freed space, in MiB per second. 0 disables discards.
+    pub discard_mib_per_sec: u32,
     /// Allows listening on addresses other than loopback, although traffic is not encrypted.
     pub insecure_network: bool,
     /// Log filter, such as `info` or `info,node=debug`.
@@ -80,6 +88,9 @@ impl Default for Config {
             metad: Vec::new(),
             metad_file: None,
             drives: Vec::new(),
+            // Twice the kernel's own timeout, so that a controller reset can succeed first.
+            drive_timeout_secs: 60,
+            discard_mib_per_sec: 256,
             insecure_network: false,
             log: "info".into(),
             log_format: LogFormat::Logfmt,
@@ -102,6 +113,16 @@ impl Config {
     /// Fails on invalid TOML, an unknown key or an invalid value.
     pub fn parse(text: &str, path: &Path) -> Result<Config, ConfigError> {
         config::parse(text, path, Config::validate)
+    }
+
+    /// Returns the I/O timeout and the discard policy of the node's drives.
+    #[must_use]
+    pub fn device_settings(&self) -> DeviceSettings {
+        let rate = NonZeroU64::new(u64::from(self.discard_mib_per_sec) << 20);
+        DeviceSettings {
+            io_timeout: Span::secs(self.drive_timeout_secs.into()),
+            discard: rate.map(|bytes_per_sec| DiscardPolicy { bytes_per_sec, delay: DISCARD_DELAY }),
+        }
     }
 
     /// Checks the values and resolves relative paths against `base`. An error starts with the offending key.

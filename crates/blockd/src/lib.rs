@@ -10,7 +10,8 @@
 //!   which it drives the NBD clients ([`export`]), the connections to other nodes ([`net`]) and the drives.
 //! - The **control** thread ([`control`]) runs a tokio runtime for everything that may be slow: requests to
 //!   metad, the admin API, metrics, name resolution and signals.
-//! - Short-lived threads open and lock drives ([`device`]) and then hand them to the shard.
+//! - Short-lived threads find, open and lock drives ([`device`]) and then hand them to the shard.
+//! - One thread per drive executes its discards.
 //!
 //! # Where to start reading
 //!

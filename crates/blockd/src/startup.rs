@@ -1,7 +1,7 @@
 //! Startup and shutdown of the daemon.
 //!
 //! [`run`] locks the state directory, binds the data port, joins the cluster if necessary, binds the
-//! remaining sockets, starts the mount threads and the control thread, and then runs the shard on the calling
+//! remaining sockets, starts the search for drives and the control thread, and then runs the shard on the calling
 //! thread.
 
 use crate::config::{Config, format_cluster};
@@ -9,7 +9,7 @@ use crate::control::ToShard;
 use crate::control::admin::NodeInfo;
 use crate::control::member::Member;
 use crate::control::metad_client::{CallError, MetadClient};
-use crate::control::mount;
+use crate::control::search::Search;
 use crate::control::thread::{self, Setup};
 use crate::export::Limits;
 use crate::net::listener;
@@ -23,10 +23,10 @@ use anyhow::{Context, bail};
 use api::v1::RegisterRequest;
 use daemon::logging::FilterHandle;
 use node::NodeParams;
-use proto::{ClusterId, NodeId};
+use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::net::UnixListener;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
@@ -63,12 +63,14 @@ pub fn run<C: StateMachine>(
     let started = Instant::now();
     sys::raise_limits();
     let ring = Ring::new().context("cannot set up io_uring")?;
-    let state = Arc::new(StateDir::open(&config.state_dir).context("cannot open state_dir")?);
+    let mut state = StateDir::open(&config.state_dir).context("cannot open state_dir")?;
     let data = bind_data(config, &state)?;
     let runtime = thread::runtime().context("cannot start the control thread")?;
     let metad = MetadClient::new(config.metad.clone(), config.metad_file.clone());
+    metad.set_members(state.metads()?);
     let request = registration(config, &state, &data)?;
-    let (identity, request) = identify(config, &state, &runtime, &metad, request)?;
+    let (identity, request) = identify(config, &mut state, &runtime, &metad, request)?;
+    let state = Arc::new(state);
     let listeners = bind_listeners(config, &state)?;
     tracing::info!(
         version = crate::VERSION,
@@ -97,6 +99,7 @@ pub fn run<C: StateMachine>(
         member.registration.name.clone()
     };
     shard.configure_exports(&name, Limits { connections: config.nbd_clients, ..Limits::default() });
+    shard.configure_drives(config.device_settings());
     shard.listen(data.listener.into(), ConnectionKind::Peer);
     shard.listen(listeners.nbd.into(), ConnectionKind::Guest { tcp: false });
     if let Some(port) = listeners.nbd_port {
@@ -179,8 +182,8 @@ fn bind_listeners(config: &Config, state: &StateDir) -> anyhow::Result<Listeners
     })
 }
 
-/// Builds the registration request, without node and cluster id. On the first start, this creates the random
-/// key that identifies the state directory.
+/// Builds the registration request, without node id, cluster id and process number. On the first start,
+/// this creates the random key that identifies the state directory.
 fn registration(config: &Config, state: &StateDir, data: &DataListener) -> anyhow::Result<RegisterRequest> {
     let key = match state.read("join")? {
         Some(text) => u128::from_str_radix(text.trim(), 16).context("the file state_dir/join is corrupt")?,
@@ -198,7 +201,7 @@ fn registration(config: &Config, state: &StateDir, data: &DataListener) -> anyho
         data_address: data.address.to_string(),
         identity: key.to_be_bytes().to_vec(),
         token: config.token.clone(),
-        process: state.process.0,
+        process: 0,
         drives: Vec::new(),
         control_version: proto::control::CONTROL_VERSION,
     })
@@ -210,11 +213,11 @@ fn host_name() -> Option<String> {
     (!short.is_empty()).then_some(short)
 }
 
-/// Determines the node and cluster id and adds them to `request`. A new node joins the cluster first, which
-/// blocks until metad responds.
+/// Determines the node id, cluster id and process number and adds them to `request`. A new node joins the
+/// cluster first, which blocks until metad responds.
 fn identify(
     config: &Config,
-    state: &StateDir,
+    state: &mut StateDir,
     runtime: &tokio::runtime::Runtime,
     metad: &MetadClient,
     mut request: RegisterRequest,
@@ -229,10 +232,18 @@ fn identify(
             let cluster = <[u8; 16]>::try_from(response.cluster.as_slice())
                 .ok()
                 .context("metad's response has no cluster id")?;
+            // A reinstalled host continues where its predecessor stopped. The predecessor's record of drive
+            // failures is lost, so every drive may have lost unflushed writes.
+            state.continue_after(ProcessNumber(response.process))?;
+            for known in &response.drives {
+                state.set_failed(&DriveId(known.drive).to_string())?;
+                state.set_drive(DriveId(known.drive), Path::new(&known.path))?;
+            }
             Identity { cluster: ClusterId(u128::from_be_bytes(cluster)), node: NodeId(response.node) }
         }
     };
     state.set_identity(&identity)?;
+    request.process = state.process.0;
     request.node = identity.node.0;
     request.cluster = identity.cluster.0.to_be_bytes().to_vec();
     Ok((identity, request))
@@ -270,20 +281,13 @@ fn join(
     }
 }
 
-/// Mounts each drive on its own thread, so that a locked or slow drive does not delay the others.
+/// Starts the thread that finds and mounts the drives.
 fn mount_drives(config: &Config, state: &StateDir, member: &Arc<Member>) -> anyhow::Result<()> {
-    let mut paths = config.drives.clone();
-    paths.extend(state.drives()?.into_iter().filter(|d| !config.drives.contains(d)));
-    if paths.is_empty() {
+    let (search, member) = (Search::new(state, &config.drives)?, member.clone());
+    if search.is_done() {
         tracing::info!("no drives are configured; this node only serves NBD clients");
     }
-    for path in paths {
-        let member = member.clone();
-        let open = move || mount::mount_with_retry(&member, &path, mount::RETRY_INTERVAL);
-        std::thread::Builder::new()
-            .name("mount".into())
-            .spawn(open)
-            .context("cannot start a mount thread")?;
-    }
+    let thread = std::thread::Builder::new().name("mount".into());
+    thread.spawn(move || search.run(&member)).context("cannot start the mount thread")?;
     Ok(())
 }

@@ -6,9 +6,9 @@
 use crate::config::{format_cluster, parse_cluster};
 use daemon::files;
 use hex::FromHex;
-use proto::{ClusterId, NodeId, ProcessNumber};
+use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -40,9 +40,13 @@ pub enum StateError {
     Mismatch { path: PathBuf, stored: String, configured: String },
 }
 
-/// File that lists the drives added at run time, one path per line.
+/// File that lists the node's drives. Each line has a drive's id, a space and its last path.
 const DRIVES: &str = "drives";
-/// File that lists the drives that have failed and have not been mounted since, one id or path per line.
+/// File that lists the configured paths at which a drive of this node has been found, one per line.
+const RESOLVED_PATHS: &str = "resolved-paths";
+/// File that lists the last known addresses of the metads, one per line.
+const METADS: &str = "metads";
+/// File that lists the drives that have failed and have not been mounted since, one id per line.
 const FAILED: &str = "failed";
 
 /// The identity of a node that has joined a cluster.
@@ -136,8 +140,16 @@ impl StateDir {
             .map_err(|source| StateError::Io { path: self.path.join(name), source })
     }
 
-    /// Returns the stored identity, or else the configured one if both ids are given. `None` means that the
-    /// node has to join.
+    /// Raises the number of this process above `used`, the number of a process from another state directory.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn continue_after(&mut self, used: ProcessNumber) -> Result<(), StateError> {
+        self.process = self.process.max(ProcessNumber(used.0.saturating_add(1)));
+        self.write("process", &format!("{}\n", self.process.0))
+    }
+
+    /// Returns the stored identity. `None` means that the node has to join.
     ///
     /// # Errors
     /// Fails if the stored identity is unreadable or contradicts the configured `node` or `cluster`.
@@ -147,9 +159,7 @@ impl StateDir {
         cluster: Option<ClusterId>,
     ) -> Result<Option<Identity>, StateError> {
         let path = self.path.join("node.toml");
-        let Some(text) = self.read("node.toml")? else {
-            return Ok(node.zip(cluster).map(|(node, cluster)| Identity { cluster, node }));
-        };
+        let Some(text) = self.read("node.toml")? else { return Ok(None) };
         let damaged = |detail: String| StateError::Damaged { path: path.clone(), detail };
         let file: IdentityFile = toml::from_str(&text).map_err(|e| damaged(e.to_string()))?;
         let stored = Identity {
@@ -186,8 +196,7 @@ impl StateDir {
         self.write("node.toml", &toml::to_string(&file).expect("the identity is representable in TOML"))
     }
 
-    /// Records that a drive has failed and may have lost unflushed writes. `drive` is its id, or its path if
-    /// the id is unknown.
+    /// Records that a drive has failed and may have lost unflushed writes. `drive` is its id.
     ///
     /// # Errors
     /// Fails on an I/O error.
@@ -228,24 +237,32 @@ impl StateDir {
         }
     }
 
-    /// Returns the drives that were added at run time.
+    /// Returns the node's drives, each with its last path.
     ///
     /// # Errors
-    /// Fails on an I/O error.
-    pub fn drives(&self) -> Result<Vec<PathBuf>, StateError> {
-        Ok(self.list(DRIVES)?.into_iter().map(PathBuf::from).collect())
+    /// Fails on an I/O error, or if the list is corrupt.
+    pub fn drives(&self) -> Result<BTreeMap<DriveId, PathBuf>, StateError> {
+        let parse = |line: &str| {
+            let (id, path) = line.split_once(' ')?;
+            Some((DriveId(u64::from_str_radix(id, 16).ok()?), path.into()))
+        };
+        let damaged = |line: &str| StateError::Damaged {
+            path: self.path.join(DRIVES),
+            detail: format!("\"{line}\" is not a drive id and a path"),
+        };
+        self.list(DRIVES)?.iter().map(|line| parse(line).ok_or_else(|| damaged(line))).collect()
     }
 
-    /// Adds a drive to the list that is mounted at startup.
+    /// Adds a drive to the list that is mounted at startup, or updates its path.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn add_drive(&self, drive: &Path) -> Result<(), StateError> {
-        let drive = drive.display().to_string();
+    pub fn set_drive(&self, drive: DriveId, path: &Path) -> Result<(), StateError> {
+        let prefix = format!("{drive} ");
         self.update_list(DRIVES, |all| {
-            if !all.contains(&drive) {
-                all.push(drive);
-            }
+            all.retain(|line| !line.starts_with(&prefix));
+            all.push(format!("{prefix}{}", path.display()));
+            all.sort();
         })
     }
 
@@ -253,9 +270,46 @@ impl StateDir {
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn remove_drive(&self, drive: &Path) -> Result<(), StateError> {
-        let drive = drive.display().to_string();
-        self.update_list(DRIVES, |all| all.retain(|d| *d != drive))
+    pub fn remove_drive(&self, drive: DriveId) -> Result<(), StateError> {
+        let prefix = format!("{drive} ");
+        self.update_list(DRIVES, |all| all.retain(|line| !line.starts_with(&prefix)))
+    }
+
+    /// Returns the configured paths at which a drive of this node has been found.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn resolved_paths(&self) -> Result<Vec<PathBuf>, StateError> {
+        Ok(self.list(RESOLVED_PATHS)?.into_iter().map(PathBuf::from).collect())
+    }
+
+    /// Records that a drive of this node was found at a configured path.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn add_resolved_path(&self, path: &Path) -> Result<(), StateError> {
+        let path = path.display().to_string();
+        self.update_list(RESOLVED_PATHS, |all| {
+            if !all.contains(&path) {
+                all.push(path);
+            }
+        })
+    }
+
+    /// Returns the last known addresses of the metads.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn metads(&self) -> Result<Vec<String>, StateError> {
+        self.list(METADS)
+    }
+
+    /// Stores the addresses of the metads.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn set_metads(&self, addresses: Vec<String>) -> Result<(), StateError> {
+        self.update_list(METADS, |all| *all = addresses)
     }
 
     fn list(&self, name: &str) -> Result<Vec<String>, StateError> {
@@ -329,7 +383,11 @@ mod tests {
         let state = StateDir::open(dir.path()).unwrap();
         assert_eq!(state.identity(None, None).unwrap(), None);
         let id = Identity { cluster: ClusterId(7), node: NodeId(3) };
-        assert_eq!(state.identity(Some(NodeId(3)), Some(ClusterId(7))).unwrap(), Some(id.clone()));
+        assert_eq!(
+            state.identity(Some(NodeId(3)), Some(ClusterId(7))).unwrap(),
+            None,
+            "metad must agree first"
+        );
         state.set_identity(&id).unwrap();
         assert_eq!(state.identity(None, None).unwrap(), Some(id));
         assert!(matches!(state.identity(Some(NodeId(4)), None), Err(StateError::Mismatch { .. })));
@@ -343,26 +401,29 @@ mod tests {
         state.set_failed("7").unwrap();
         drop(state);
         let state = StateDir::open(dir.path()).unwrap();
-        assert!(state.has_failed("7").unwrap() && !state.has_failed("/dev/b").unwrap());
+        assert!(state.has_failed("7").unwrap() && !state.has_failed("8").unwrap());
         for _ in 0..2 {
             state.clear_failed("7").unwrap();
             assert!(!state.has_failed("7").unwrap());
         }
         // The drive fails again before the notification of its mount is processed.
-        state.set_failed("/dev/b").unwrap();
-        state.clear_failed("/dev/b").unwrap();
-        assert!(state.has_failed("/dev/b").unwrap());
+        state.set_failed("8").unwrap();
+        state.clear_failed("8").unwrap();
+        assert!(state.has_failed("8").unwrap());
     }
 
     #[test]
-    fn added_drives_are_remembered_once() {
+    fn each_drive_is_remembered_once_with_its_last_path() {
         let dir = tempfile::tempdir().unwrap();
         let state = StateDir::open(dir.path()).unwrap();
-        for path in ["/dev/a", "/dev/c", "/dev/b", "/dev/a"] {
-            state.add_drive(Path::new(path)).unwrap();
+        for (id, path) in [(1, "/dev/a"), (3, "/dev/c"), (2, "/a file"), (1, "/dev/c")] {
+            state.set_drive(DriveId(id), Path::new(path)).unwrap();
         }
-        state.remove_drive(Path::new("/dev/c")).unwrap();
-        assert_eq!(state.drives().unwrap(), [PathBuf::from("/dev/a"), "/dev/b".into()]);
+        state.remove_drive(DriveId(3)).unwrap();
+        assert_eq!(
+            state.drives().unwrap(),
+            [(DriveId(1), "/dev/c".into()), (DriveId(2), "/a file".into())].into()
+        );
     }
 
     #[test]

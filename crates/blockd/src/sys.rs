@@ -79,6 +79,33 @@ pub fn device_size(file: &File) -> io::Result<u64> {
     if r == 0 { Ok(size) } else { Err(io::Error::last_os_error()) }
 }
 
+/// Discards `len` bytes of a block device, starting at byte `offset`.
+pub fn discard(device: &File, offset: u64, len: u64) -> io::Result<()> {
+    /// `_IO(0x12, 119)` from `linux/fs.h`.
+    const BLKDISCARD: libc::c_ulong = 0x1277;
+    let range = [offset, len];
+    // SAFETY: this request reads two `u64`s through the pointer, which refers to a local array of two.
+    let r = unsafe { libc::ioctl(device.as_raw_fd(), BLKDISCARD, range.as_ptr()) };
+    if r == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Deallocates `len` bytes of a file, starting at byte `offset`. The file keeps its size.
+pub fn punch_hole(file: &File, offset: u64, len: u64) -> io::Result<()> {
+    let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+    // SAFETY: the call takes no pointers, and the borrow keeps the descriptor open.
+    let r = unsafe { libc::fallocate(file.as_raw_fd(), mode, offset.cast_signed(), len.cast_signed()) };
+    if r == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Returns whether the file is on a FUSE file system.
+pub fn is_on_fuse(file: &File) -> io::Result<bool> {
+    // SAFETY: `statfs` is plain data, for which all zeroes is a valid value.
+    let mut stats: libc::statfs = unsafe { std::mem::zeroed() };
+    // SAFETY: the pointer refers to a local `statfs` that is valid for writes.
+    let r = unsafe { libc::fstatfs(file.as_raw_fd(), &raw mut stats) };
+    if r == 0 { Ok(stats.f_type == libc::FUSE_SUPER_MAGIC) } else { Err(io::Error::last_os_error()) }
+}
+
 /// Splits a device number into its major and minor number.
 #[must_use]
 pub fn device_numbers(rdev: u64) -> (u32, u32) {

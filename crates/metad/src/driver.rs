@@ -312,7 +312,9 @@ impl Task {
     }
 
     fn open_watch(&mut self, node: NodeId, process: ProcessNumber, updates: mpsc::Sender<WatchUpdate>) {
-        if !self.service.is_leader() {
+        // A superseded process must not displace the stream of the node's current one.
+        let superseded = self.state.nodes().get(&node).is_some_and(|row| process < row.process);
+        if !self.service.is_leader() || superseded {
             // Dropping the sender ends the stream.
             return;
         }

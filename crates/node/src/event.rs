@@ -47,6 +47,8 @@ pub struct DriveParams {
     /// The kernel's sequence number for the disk, or 0 if unknown. It changes when the disk is unplugged or loses
     /// power, and then returns.
     pub disk_sequence: u64,
+    /// The I/O timeout and the discard policy.
+    pub settings: store::event::DeviceSettings,
 }
 
 /// An input to [`Node::handle`](crate::Node::handle).

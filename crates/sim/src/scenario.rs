@@ -10,6 +10,7 @@ use crate::workload::guest::RequestMix;
 use crate::workload::layout::{CHUNK_BLOCKS, Layout};
 use proto::Span;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
+use store::event::DiscardPolicy;
 
 /// The minimum number of guest requests in a run.
 pub const OPERATIONS_MIN: u64 = 2_000;
@@ -67,6 +68,8 @@ pub struct Scenario {
     pub redundancy: Redundancy,
     /// The duration of one scrub pass over a drive.
     pub scrub: Span,
+    /// When drives discard freed extents, if they do.
+    pub discard: Option<DiscardPolicy>,
 }
 
 /// The numbers of copies, and whether all of them can be created at first.
@@ -277,6 +280,7 @@ impl Scenario {
             down_out: rng.permille(300).then(|| Span::secs(rng.within(5, 12))),
             late_drives: Span::millis(rng.pick(&[0, 0, 20, 400, 6000])),
             scrub: Span::secs(feature_rng.pick(&[4, 10, 20])),
+            discard: draw_discard(seed),
             operator: OperatorMix {
                 snapshots,
                 groups,
@@ -322,6 +326,13 @@ impl Scenario {
         };
         (blocks * BLOCK as u64).max(1 << 20)
     }
+}
+
+/// Draws a discard policy with a short delay, so that discards race with allocations and faults.
+fn draw_discard(seed: u64) -> Option<DiscardPolicy> {
+    let mut rng = Rng::new(seed ^ 0xd15c);
+    let bytes_per_sec = rng.pick(&[0_u64, 8 << 20, 256 << 20]).try_into().ok()?;
+    Some(DiscardPolicy { bytes_per_sec, delay: Span::millis(rng.pick(&[1, 50, 1000])) })
 }
 
 fn draw_latencies(seed: u64, rng: &mut Rng) -> Latencies {

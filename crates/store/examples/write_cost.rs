@@ -30,6 +30,7 @@ fn main() {
             let result = match op {
                 IoOp::Read { offset, blocks } => IoResult::Read(medium.get(offset, blocks)),
                 IoOp::Write { .. } => IoResult::Written,
+                IoOp::Discard { .. } => IoResult::Discarded,
                 IoOp::Flush => IoResult::Flushed,
             };
             store.handle(Time(1), Event::Io { io, result });

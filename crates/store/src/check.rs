@@ -92,8 +92,9 @@ fn check_extents(disk: &Disk) {
         }
     }
     let [free, _, allocated, _] = disk.table.census();
-    let being_freed = disk.table.free_soon() - disk.table.free_count();
-    assert_eq!(free, disk.table.free_count() + disk.table.quarantined_count(), "free extents are miscounted");
+    let unowned = disk.table.free_count() + disk.table.discarding_count();
+    let being_freed = disk.table.free_soon() - unowned;
+    assert_eq!(free, unowned + disk.table.quarantined_count(), "free extents are miscounted");
     assert_eq!(allocated, linked + being_freed, "an allocated extent is in no chain");
 }
 

@@ -28,6 +28,8 @@ pub(crate) enum Job {
     IndexChunk(u64),
     Superblock,
     Flush,
+    /// The discard of these physical extents.
+    Discard(std::ops::Range<u32>),
     /// One contiguous segment of a read job.
     Read {
         job: usize,
@@ -159,7 +161,9 @@ impl Context {
             self.flusher.on_write_submitted(self.now);
         }
         let offset = match op {
-            IoOp::Read { offset, .. } | IoOp::Write { offset, .. } => Some(offset),
+            IoOp::Read { offset, .. } | IoOp::Write { offset, .. } | IoOp::Discard { offset, .. } => {
+                Some(offset)
+            }
             IoOp::Flush => None,
         };
         let io = IoId(self.next_io);
@@ -182,6 +186,11 @@ impl Context {
         !self.in_flight.is_empty()
     }
 
+    /// Returns the I/O that has been in flight for the longest time.
+    pub fn oldest_io(&self) -> Option<IoId> {
+        self.in_flight.keys().min().copied()
+    }
+
     /// Submits a flush if one is due and none is in flight.
     pub fn start_flush_if_due(&mut self) {
         if !self.phase.is_mounted() || self.flusher.is_flushing() {
@@ -193,8 +202,10 @@ impl Context {
             return;
         }
         // This flush does not cover I/O that is still in flight, so the timer restarts for that I/O.
-        let uncovered =
-            self.in_flight.values().any(|(job, _)| !matches!(job, Job::Read { .. } | Job::Load(..)));
+        let uncovered = self
+            .in_flight
+            .values()
+            .any(|(job, _)| !matches!(job, Job::Read { .. } | Job::Load(..) | Job::Discard(_)));
         let flush = self.flusher.start(self.stamp, applied, open_period, uncovered.then_some(self.now));
         self.broadcast(Reply::FlushBegun { drive: self.drive(), flush });
         // Flush even if the drive reported no volatile cache, because one may have been enabled since.

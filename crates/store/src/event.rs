@@ -6,6 +6,7 @@ use proto::{
     BranchId, ChunkIndex, CommitIndex, DriveId, Epoch, Generation, LogIndex, MountId, Payload, Refusal,
     RetentionList, Span, Version,
 };
+use std::num::NonZeroU64;
 
 /// Identifies one I/O operation. Unique for the lifetime of a store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -36,6 +37,31 @@ pub enum IoOp {
     /// Flushes the drive's volatile cache (`fdatasync` on a file). Covers only writes that completed before
     /// the flush was submitted.
     Flush,
+    /// Lets the device reclaim consecutive blocks. Their content is undefined afterwards.
+    Discard {
+        /// Byte offset on the drive.
+        offset: u64,
+        /// Length in 4 KiB blocks.
+        blocks: u32,
+    },
+}
+
+/// When freed space is discarded on the device.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct DiscardPolicy {
+    /// The rate limit. An operation of less than 1 MiB counts as 1 MiB.
+    pub bytes_per_sec: NonZeroU64,
+    /// How long an extent must stay free before it is discarded.
+    pub delay: Span,
+}
+
+/// The settings that depend on the device. By default, I/O has no timeout and nothing is discarded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct DeviceSettings {
+    /// The store fails if an I/O takes longer than this. Zero disables the timeout.
+    pub io_timeout: Span,
+    /// `None` disables discards.
+    pub discard: Option<DiscardPolicy>,
 }
 
 /// The outcome of an [`IoOp`].
@@ -47,6 +73,8 @@ pub enum IoResult {
     Written,
     /// The flush completed.
     Flushed,
+    /// The discard completed.
+    Discarded,
     /// The operation failed with this `errno`.
     Failed(i32),
 }
@@ -108,6 +136,8 @@ pub enum Event {
         /// Percentage of the drive's extents. Values above 100 count as 100.
         percent: u8,
     },
+    /// Configures the I/O timeout and discards. It may arrive while the drive is being mounted.
+    Device(DeviceSettings),
     /// Configures the scrub, which is disabled until this event arrives.
     Scrub {
         /// Time for one pass over the whole data zone. Zero disables the scrub.
@@ -230,9 +260,20 @@ pub enum Failure {
         /// The operating system's error number.
         errno: i32,
     },
+    /// An I/O did not complete within the timeout.
+    #[error("an I/O did not complete within {seconds} s")]
+    Hung {
+        /// The timeout.
+        seconds: u64,
+    },
 }
 
 impl Failure {
+    /// Returns true if the device itself has failed, so that it may have lost its write cache.
+    pub fn is_device_fault(&self) -> bool {
+        matches!(self, Failure::Io { .. } | Failure::Flush { .. } | Failure::Hung { .. })
+    }
+
     /// Describes a failed I/O at byte `offset`. A flush has no offset.
     pub(crate) fn from_io(offset: Option<u64>, errno: i32) -> Failure {
         offset.map_or(Failure::Flush { errno }, |offset| Failure::Io { errno, offset })
@@ -319,6 +360,11 @@ pub enum Notice {
         records: bool,
         /// The page number within its zone.
         page: u32,
+    },
+    /// The device refused a discard. The store sends no more of them until the next mount.
+    DiscardRefused {
+        /// The operating system's error number.
+        errno: i32,
     },
     /// The journal is full. Writes wait until a checkpoint frees room.
     JournalFull,

@@ -30,7 +30,7 @@
 //! | `recovery/` | mounting and replay |
 //! | `space/` | the extent table, credits and zero markers |
 //! | `replica/` | records, fencing, retention lists and manifests |
-//! | `background/` | garbage collection, scrubbing and bad blocks |
+//! | `background/` | garbage collection, scrubbing, bad blocks, discards and the I/O timeout |
 //! | `format/` | the bytes on the drive, specified in `docs/internals/disk-format.md` |
 //! | `medium.rs` | a simulated drive for tests |
 #![forbid(unsafe_code)]

@@ -8,6 +8,7 @@
 //! - I/Os complete in any order.
 //! - Killing the process keeps every completed write, and any subset of the sectors in flight.
 //! - A power loss keeps any subset of the unflushed sectors, and may tear sectors in flight.
+//! - A discard acts like a write of garbage.
 //! - Rewriting a sector with identical bytes never damages it.
 
 use crate::event::{IoId, IoOp, IoResult};
@@ -34,6 +35,10 @@ enum Pending {
         blocks: u32,
     },
     Write {
+        first: u64,
+        blocks: u64,
+    },
+    Discard {
         first: u64,
         blocks: u64,
     },
@@ -119,6 +124,11 @@ impl Medium {
         out.freeze()
     }
 
+    /// Returns true if the sector at `offset` was discarded and has not been written since.
+    pub fn is_discarded(&self, offset: u64) -> bool {
+        self.newest(self.sector(offset, 1)).is_some_and(|bytes| bytes.bytes() == DISCARDED)
+    }
+
     /// Returns a hash of the drive's contents, for comparing the outcome of two simulator runs.
     pub fn content_hash(&self) -> u64 {
         let sectors: BTreeSet<u64> = self.durable.keys().chain(self.unflushed.keys()).copied().collect();
@@ -149,6 +159,12 @@ impl Medium {
                 }
                 Pending::Write { first, blocks }
             }
+            IoOp::Discard { offset, blocks } => {
+                let (blocks, garbage) = (u64::from(blocks), Payload::copy_of(&DISCARDED));
+                let first = self.sector(offset, blocks);
+                (first..first + blocks).for_each(|at| self.begin_write(io, at, garbage.clone()));
+                Pending::Discard { first, blocks }
+            }
             IoOp::Flush => Pending::Flush { mark: self.stamp },
         };
         assert!(self.pending.insert(io, pending).is_none(), "the I/O id is already in flight");
@@ -167,12 +183,12 @@ impl Medium {
         }
         match pending {
             Pending::Read { first, blocks } => self.complete_read(first, blocks),
-            Pending::Write { first, blocks } => {
+            Pending::Write { first, blocks } | Pending::Discard { first, blocks } => {
                 self.stamp += 1;
                 for at in first..first + blocks {
                     self.complete_sector(io, at);
                 }
-                IoResult::Written
+                if matches!(pending, Pending::Write { .. }) { IoResult::Written } else { IoResult::Discarded }
             }
             Pending::Flush { mark } => {
                 match &mut self.ignored_flush {
@@ -346,6 +362,8 @@ impl Medium {
     }
 }
 
+/// The content of a discarded sector. It is not zero, because devices do not promise that.
+const DISCARDED: [u8; BLOCK] = [0xd5; BLOCK];
 /// The `errno` of a generic I/O error.
 const EIO: i32 = 5;
 

@@ -6,11 +6,14 @@
 //! in [`crate::write`] and [`crate::replica`].
 
 use crate::background::bad_blocks::BadBlockReporter;
+use crate::background::discard::Discarder;
 use crate::background::gc::{GarbageCollector, MergeDeps};
 use crate::background::scrub::Scrubber;
+use crate::background::watchdog::Watchdog;
 use crate::checkpoint::Checkpointer;
 use crate::context::{Context, Job, Phase};
 use crate::event::{Effect, Event, Failure, IoId, IoOp, IoResult};
+use crate::format::page::TABLE_PER_PAGE;
 use crate::read::{Purpose, ReadJob, Reader};
 use crate::recovery::{OnLoss, Progress, Recovery};
 use crate::replica::admin::{self, Tombstones};
@@ -57,6 +60,8 @@ pub struct Store {
     pub(crate) checkpointer: Checkpointer,
     pub(crate) collector: GarbageCollector,
     pub(crate) scrubber: Scrubber,
+    discarder: Discarder,
+    watchdog: Watchdog,
     pub(crate) reporter: BadBlockReporter,
 }
 
@@ -90,6 +95,8 @@ impl Store {
             checkpointer: Checkpointer::default(),
             collector: GarbageCollector::default(),
             scrubber: Scrubber::default(),
+            discarder: Discarder::default(),
+            watchdog: Watchdog::default(),
             reporter: BadBlockReporter::default(),
         }
     }
@@ -120,10 +127,15 @@ impl Store {
             Event::IterationEnd | Event::Wake => self.cx.intake.request_seal(),
             Event::Retention(list) => retention::apply(&mut self.cx, &mut self.collector, &list),
             Event::FullThreshold { percent } => self.allocator.set_full_percent(percent),
+            Event::Device(settings) => {
+                self.watchdog.set_timeout(settings.io_timeout);
+                self.discarder.set_policy(settings.discard);
+            }
             Event::Scrub { period } => self.scrubber.set_period(&self.cx, period),
             Event::Close => self.on_close(),
         }
         self.advance();
+        self.watchdog.advance(&mut self.cx);
     }
 
     /// Returns the next effect, or `None` if there are no more. Effects must be carried out in this order.
@@ -135,7 +147,7 @@ impl Store {
     pub fn next_wake(&self) -> Time {
         let cx = &self.cx;
         if !cx.phase.is_mounted() {
-            return Time::NEVER;
+            return self.watchdog.deadline(cx);
         }
         let mut next = Time::NEVER;
         if self.can_seal() {
@@ -154,6 +166,7 @@ impl Store {
                 .min(self.scrubber.deadline())
                 .min(self.reporter.deadline());
         }
+        next = next.min(self.discarder.deadline(cx)).min(self.watchdog.deadline(cx));
         next.min(cx.flusher.deadline()).min(self.checkpointer.deadline(cx)).min(self.allocator.deadline())
     }
 
@@ -168,6 +181,7 @@ impl Store {
         allocator.retry_waiting(cx, self.collector.is_freeing());
         self.scrubber.advance(cx, reader, reporter);
         reporter.advance(cx);
+        self.discarder.advance(cx, allocator);
         if cx.intake.take_seal_request() {
             self.seal_batches();
         }
@@ -198,7 +212,8 @@ impl Store {
             (Job::ScrubPage { zone, page, sequence }, result) => {
                 Scrubber::on_page_read(cx, zone, page, sequence, &result);
             }
-            // The reads above handle media errors themselves. A failed write or flush stops the drive.
+            (Job::Discard(extents), result) => self.discarder.on_io(cx, extents, &result),
+            // The jobs above handle media errors themselves. A failed write or flush stops the drive.
             (_, IoResult::Failed(errno)) => cx.fail(Failure::from_io(offset, errno)),
             (Job::Batch(seq), _) => self.on_batch_written(seq),
             (Job::LargeWrite(key), _) => cx.on_large_written(key),
@@ -245,6 +260,8 @@ impl Store {
         recovery.finish(cx);
         self.trusted = cx.disk().superblock.current().trusted;
         self.reclaimer.scan_table(cx.disk());
+        let ever_used = cx.disk().table_pages.end() as usize * TABLE_PER_PAGE;
+        cx.disk_mut().table.assume_undiscarded(ever_used);
         for replica in cx.disk().records.replicas().map(|(index, _)| index).collect::<Vec<_>>() {
             self.collector.schedule_if_listed(cx, replica);
         }

@@ -394,7 +394,7 @@ impl Store {
         let usable_slots = disk.records.free_slots().saturating_sub(disk.records.spare_slots());
         Usage {
             extents: disk.table.len(),
-            free_extents: disk.table.free_count(),
+            free_extents: disk.table.free_count() + disk.table.discarding_count(),
             reserved_extents: u32::try_from(self.cx.intake.large_count()).unwrap_or(u32::MAX),
             replicas_left: u32::try_from(usable_slots).unwrap_or(u32::MAX),
             credited_extents: u32::try_from(credits).unwrap_or(u32::MAX),

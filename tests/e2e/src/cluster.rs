@@ -3,7 +3,7 @@
 use crate::{Host, Json, Outcome, Run, eventually};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use std::io::{Read, Write};
+use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -196,6 +196,28 @@ impl Cluster {
         self.ctl(&format!("dev start {daemons}")).map(drop)
     }
 
+    /// Replaces `from` with `to` in a daemon's configuration file. An empty `from` adds `to` at the start.
+    pub fn edit_config(&self, daemon: &str, from: &str, to: &str) -> Result<()> {
+        let path =
+            self.dir.join(daemon).join(if daemon.starts_with('m') { "metad.toml" } else { "blockd.toml" });
+        let text = std::fs::read_to_string(&path)?;
+        ensure!(text.contains(from), "{} does not contain {from}", path.display());
+        Ok(std::fs::write(path, text.replacen(from, to, 1))?)
+    }
+
+    /// Returns a node's `/healthz` page, with its HTTP header.
+    pub fn health_page(&self, node: &str) -> Result<String> {
+        self.page(node, "/healthz")
+    }
+
+    fn page(&self, node: &str, path: &str) -> Result<String> {
+        let mut socket = UnixStream::connect(self.admin_socket(node))
+            .with_context(|| format!("cannot connect to the admin socket of {node}"))?;
+        socket.set_read_timeout(Some(Duration::from_secs(30)))?;
+        write!(socket, "GET {path} HTTP/1.0\r\n\r\n")?;
+        Ok(std::io::read_to_string(socket)?)
+    }
+
     /// Returns the IDs of the live processes with the given role (`blockd` or `metad`), or of all of them.
     pub fn pids(&self, role: Option<&str>) -> Result<Vec<u32>> {
         let status = self.json("dev status")?;
@@ -273,12 +295,7 @@ impl Cluster {
     ///
     /// Fails if the node is down or does not export the metric.
     pub fn node_metric(&self, node: &str, name: &str) -> Result<u64> {
-        let mut socket = UnixStream::connect(self.admin_socket(node))
-            .with_context(|| format!("cannot connect to the admin socket of {node}"))?;
-        socket.set_read_timeout(Some(Duration::from_secs(30)))?;
-        socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
-        let mut page = String::new();
-        socket.read_to_string(&mut page)?;
+        let page = self.page(node, "/metrics")?;
         let samples = page.lines().filter_map(|l| l.strip_prefix(name)?.strip_prefix('{')?.rsplit_once(' '));
         let values: Vec<u64> = samples.map(|(_, value)| value.parse()).collect::<Result<_, _>>()?;
         ensure!(!values.is_empty(), "{node} does not export the metric {name}");

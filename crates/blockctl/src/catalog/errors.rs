@@ -76,8 +76,9 @@ pub const ERRORS: &[Entry] = entries! {
     /// another node, or the state directory was replaced.
     ///
     /// If this is a new node, remove `node_id` from `blockd.toml` and join with the token from
-    /// `blockctl cluster token`. Otherwise, restore the original state directory. If that directory is
-    /// lost, run `blockctl node drain` and `blockctl node remove`, and add the machine as a new node.
+    /// `blockctl cluster token`, under a name of its own. If the host was reinstalled, run
+    /// `blockctl node readmit NAME` and start blockd with an empty state directory. It then takes back its
+    /// name and its drives.
     E1107 "Node ID is already registered"
 
     /// The node's `blockd.toml` or state directory names a different cluster, or none. A node ID is
@@ -91,6 +92,10 @@ pub const ERRORS: &[Entry] = entries! {
     /// `blockctl drive remove` or `blockctl node remove` removed this drive, and its data now lives on
     /// other drives. To use it again, reformat it with `blockctl drive add PATH --force=REASON`.
     E1110 "Drive was removed from the cluster"
+
+    /// `blockctl node readmit` hands a node over to a reinstalled host, but another host is running as that
+    /// node. Stop its blockd first, or give the new host another name.
+    E1168 "Node to be readmitted is still running"
 
     /// A volume's size must be a multiple of 512 bytes between 4 KiB and 16 TiB. The error message gives
     /// the nearest valid size.

@@ -29,6 +29,12 @@ pub const HEALTH: &[Entry] = entries! {
     /// action.
     DRIVE_FULL "Drive is full"
 
+    /// The device was enlarged, but a drive keeps the size that it was formatted with. To use the space,
+    /// replace the drive with itself: add another drive to the node, run `blockctl drive drain` and
+    /// `blockctl drive remove` on this one, and add it again with `blockctl drive add --force=REASON`.
+    /// The guide "Nodes and drives" also describes a way without a spare drive.
+    DRIVE_GROWN "Drive does not use all of its device"
+
     /// Usage is above `critical_percent` (default 90). At `full_percent`, writes that need new space
     /// start to fail. Free space or add drives now.
     DRIVE_NEARLY_FULL "Drive is nearly full"

@@ -120,6 +120,11 @@ impl Add {
             let fix = "run the command on the node that has the drive, without --node";
             return Err(CliError::usage("--node only applies to a development cluster (--dir)", fix));
         }
+        // The default socket belongs to this machine's own blockd, which is not part of a development cluster.
+        if self.node.is_none() && context.dir.is_some() && self.socket.as_os_str() == admin::DEFAULT_SOCKET {
+            let fix = "name the node that gets the drive, such as --node n1";
+            return Err(CliError::usage("--dir requires --node", fix));
+        }
         // blockd has a different working directory.
         let path =
             std::path::absolute(&self.path).map_err(|error| CliError::io(self.path.display(), &error))?;
@@ -177,7 +182,8 @@ fn format_list(drives: &[v1::Drive]) -> Output {
             drive.replicas.to_string(),
             drive.volumes.to_string(),
             format_size(drive.used),
-            format_size(drive.capacity),
+            format_size(drive.capacity)
+                + &text_if(drive.grown_by > 0, format!(" (+{} unused)", format_size(drive.grown_by))),
         ]
     });
     let text = table(&["ID", "NODE", "PATH", "STATE", "REPLICAS", "VOLUMES", "USED", "CAPACITY"], rows);
@@ -191,6 +197,13 @@ fn format_drive(drive: &v1::Drive) -> Output {
         ("Path", drive.path.clone()),
         ("State", format!("{}{}", drive.state, lasting(drive.down_since_ms))),
         ("Usage", format!("{} of {}", format_size(drive.used), format_size(drive.capacity))),
+        (
+            "Unused",
+            text_if(
+                drive.grown_by > 0,
+                format!("{} (see blockctl explain DRIVE_GROWN)", format_size(drive.grown_by)),
+            ),
+        ),
         ("Replicas", format!("{} (from {})", drive.replicas, count(drive.volumes, "volume"))),
         (
             "Scrub",
@@ -206,6 +219,7 @@ fn to_json(drive: &v1::Drive) -> Value {
         "id": drive_id(drive.id), "node": drive.node_name, "node_id": drive.node, "path": drive.path,
         "state": drive.state, "down_since_ms": drive.down_since_ms, "replicas": drive.replicas,
         "volumes": drive.volumes, "capacity_bytes": drive.capacity, "used_bytes": drive.used,
-        "bad_blocks": drive.bad_blocks, "scrubbed_percent": drive.scrub_percent,
+        "unused_bytes": drive.grown_by, "bad_blocks": drive.bad_blocks,
+        "scrubbed_percent": drive.scrub_percent,
     })
 }

@@ -51,6 +51,15 @@ pub enum Command {
         #[command(flatten)]
         drain: DrainOptions,
     },
+    /// Let a reinstalled host take back its name and its drives.
+    ///
+    /// The node must be down. The next blockd that joins under this name with an empty state directory becomes
+    /// the node, and keeps the data on the node's drives. The old state directory is refused from now on.
+    #[command(after_help = examples!("node readmit pve3"))]
+    Readmit {
+        /// Name or ID of the node.
+        node: String,
+    },
     /// Remove a node that is drained and stopped.
     #[command(visible_alias = "rm", after_help = examples!("node remove n3"))]
     Remove {
@@ -71,6 +80,7 @@ impl Command {
                 let request = v1::DrainNodeRequest { node, drain: !drain.undo, request_id: request_id() };
                 drain.run(context, "node.drain/1", &target, request, Rpc::drain_node).await
             }
+            Command::Readmit { node } => readmit(context, node).await,
             Command::Remove { node } => {
                 let change = context.destructive_change(&format!("remove node {node}"), &node)?;
                 let request = v1::RemoveNodeRequest { node: node.clone(), request_id: request_id() };
@@ -174,6 +184,15 @@ async fn ok_to_stop(context: &Context, node: String) -> Result<Output> {
         "attached": check.guests, "single_copy": check.single_copy,
     });
     Ok(Output::new("node.ok-to-stop/1", json, lines.join("\n")).fail_unless(check.ok))
+}
+
+async fn readmit(context: &Context, node: String) -> Result<Output> {
+    let change =
+        context.destructive_change(&format!("let a new host take the place of node {node}"), &node)?;
+    let request = v1::ReadmitNodeRequest { node: node.clone(), request_id: request_id() };
+    change.send(request, Rpc::readmit_node).await?;
+    let text = format!("Readmitted node {node}. Start its blockd with the join token and an empty state_dir");
+    Ok(change.report(Output::message("node.readmit/1", text)))
 }
 
 async fn add(context: &Context, name: String, zone: String) -> Result<Output> {

@@ -61,6 +61,14 @@ fn a_dry_run_describes_the_action_and_changes_nothing() {
 }
 
 #[test]
+fn drive_add_on_a_development_cluster_never_uses_the_machines_own_blockd() {
+    let dir = tempfile::tempdir().unwrap();
+    let output = blockctl(dir.path(), &["drive", "add", "/dev/null", "--yes"]);
+    assert_eq!(output.status.code(), Some(2), "{}", output_text(&output));
+    assert!(output_text(&output).contains("--dir requires --node"), "{}", output_text(&output));
+}
+
+#[test]
 fn a_missing_admin_socket_is_reported_with_its_cause() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("admin.sock");

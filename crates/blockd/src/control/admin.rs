@@ -172,14 +172,9 @@ impl BlockdAdmin for Admin {
             checked.await.map_err(|e| RpcStatus::internal(e.to_string()))?.map_err(|e| refusal(&e))?;
             return Err(api::dry_run::passed());
         }
-        let (member, state, force) = (self.member.clone(), self.member.state.clone(), request.force);
+        let (member, force) = (self.member.clone(), request.force);
         let added = tokio::task::spawn_blocking(move || {
-            let result = mount::add(&member, &path, options.as_ref(), &force);
-            // A slow mount continues in the background, so the drive must be recorded in that case too.
-            if matches!(result, Ok(_) | Err(MountError::Slow { .. })) {
-                state.add_drive(&path).map_err(|e| RpcStatus::internal(e.to_string()))?;
-            }
-            result.map_err(|e| refusal(&e))
+            mount::add(&member, &path, options.as_ref(), &force).map_err(|e| refusal(&e))
         });
         let (drive, capacity) = added.await.map_err(|e| RpcStatus::internal(e.to_string()))??;
         if !self.member.is_accepted(drive).await {

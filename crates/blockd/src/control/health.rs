@@ -5,7 +5,7 @@
 
 use super::Status;
 use super::member::Member;
-use super::mount::RETRY_INTERVAL;
+use super::search::RETRY_INTERVAL;
 use crate::shard::drives::DriveCounts;
 use crate::sys;
 use crate::tools::format::remedy;
@@ -55,9 +55,12 @@ impl DriveReport {
 /// Lists the shard's drives together with the drives that could not be mounted.
 #[must_use]
 pub fn drives(member: &Member, status: &Status) -> Vec<DriveReport> {
+    let missing = member.mounts.missing();
     let mut reports: Vec<DriveReport> = status
         .drives
         .iter()
+        // For a drive whose mount has failed, the search has the more complete record.
+        .filter(|drive| missing.iter().all(|missing| missing.drive != drive.superblock_id))
         .map(|drive| DriveReport {
             drive: drive.drive,
             path: drive.path.clone(),
@@ -70,16 +73,10 @@ pub fn drives(member: &Member, status: &Status) -> Vec<DriveReport> {
             corruption: drive.corruption,
         })
         .collect();
-    for missing in member.mounts.missing() {
-        let path = missing.path.display().to_string();
-        // A retry is in progress or has succeeded, so the shard's entry is more recent.
-        if reports.iter().any(|l| l.path == path && l.state != "failed") {
-            continue;
-        }
-        reports.retain(|l| l.path != path);
+    for missing in missing {
         reports.push(DriveReport {
-            drive: 0,
-            path,
+            drive: missing.drive.0,
+            path: missing.path.display().to_string(),
             capacity: 0,
             state: "failed",
             reason: format!(

@@ -173,7 +173,8 @@ impl Member {
         let unknown =
             matches!(response, MetaResponse::Refused(MetaRefusal::UnknownNode | MetaRefusal::UnknownDrive));
         if unknown && matches!(request, MetaRequest::Heartbeat { .. }) {
-            // metad was restored from a backup that predates this node or one of its drives.
+            // metad was restored from a backup that predates this node or one of its drives, or another host
+            // has taken this node's place.
             self.registered.send_replace(None);
             self.registration_needed.notify_one();
         }
@@ -241,7 +242,10 @@ impl Member {
     /// Handles one message from the shard. Any response is sent to the shard's mailbox.
     pub async fn handle(self: Arc<Self>, message: ToControl) {
         match message {
-            ToControl::Meta { token, request } => {
+            ToControl::Meta { token, mut request } => {
+                if let MetaRequest::Heartbeat { drives, .. } = &mut request {
+                    drives.iter_mut().for_each(|status| status.grown_by = self.mounts.grown_by(status.drive));
+                }
                 let response = self.call(&request).await;
                 self.shard.send(ToShard::Meta { token, response });
             }
@@ -276,17 +280,16 @@ impl Member {
                          blockd");
                 }
             }
-            ToControl::Mounted { drive, path } => {
-                let names = [drive.to_string(), path.display().to_string()];
-                let clear = move |state: &StateDir| names.iter().try_for_each(|n| state.clear_failed(n));
+            ToControl::Mounted { drive } => {
+                let clear = move |state: &StateDir| state.clear_failed(&drive.to_string());
                 if let Err(error) = self.update_state_dir(clear).await {
                     tracing::warn!(%drive, %error, "cannot clear the drive's failure record; its next mount will resync more than \
                          necessary");
                 }
             }
-            ToControl::Removed { drive, path } => {
+            ToControl::Removed { drive } => {
                 locked(&self.drives).0.remove(&drive.0);
-                if let Err(error) = self.update_state_dir(move |state| state.remove_drive(&path)).await {
+                if let Err(error) = self.update_state_dir(move |state| state.remove_drive(drive)).await {
                     tracing::error!(%drive, %error, "cannot record the drive's removal in state_dir");
                 }
             }
@@ -294,7 +297,7 @@ impl Member {
     }
 
     /// Updates the state directory on a blocking thread, because the update waits for fsync.
-    async fn update_state_dir(
+    pub(super) async fn update_state_dir(
         &self,
         change: impl FnOnce(&StateDir) -> Result<(), StateError> + Send + 'static,
     ) -> Result<(), StateError> {

@@ -5,7 +5,9 @@
 //! node retries them.
 
 use api::v1::node_service_client::NodeServiceClient;
-use api::v1::{ErrorDetail, NodeRequest, RegisterRequest, RegisterResponse, WatchEvent, WatchRequest};
+use api::v1::{
+    DriveIds, ErrorDetail, NodeRequest, RegisterRequest, RegisterResponse, WatchEvent, WatchRequest,
+};
 use proto::control::{MetaRequest, MetaResponse};
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -22,6 +24,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The known metad addresses and their connections.
 struct Directory {
+    /// The addresses from the configuration.
+    configured: Vec<String>,
+    /// The addresses of the group's members, as last reported by a leader.
+    members: Vec<String>,
+    /// The addresses to try: the above, and those from the address file and from redirects.
     addresses: Vec<String>,
     channels: HashMap<String, Channel>,
     /// Index into `addresses` of the presumed leader.
@@ -30,6 +37,20 @@ struct Directory {
     last_success: Option<(String, Instant)>,
     /// The latest error for each address.
     failed: HashMap<String, String>,
+}
+
+impl Directory {
+    /// Drops outdated addresses, each of which would delay the search for a leader.
+    fn rebuild(&mut self) {
+        let current = self.addresses.get(self.current).cloned();
+        (self.addresses, self.current) = (Vec::new(), 0);
+        for address in current.iter().chain(&self.configured).chain(&self.members) {
+            if !self.addresses.contains(address) {
+                self.addresses.push(address.clone());
+            }
+        }
+        self.channels.retain(|address, _| self.addresses.contains(address));
+    }
 }
 
 /// A client for the metad group. Concurrent calls share its connections and its knowledge of the leader.
@@ -85,6 +106,8 @@ impl MetadClient {
     #[must_use]
     pub fn new(addresses: Vec<String>, file: Option<PathBuf>) -> MetadClient {
         let directory = Mutex::new(Directory {
+            configured: addresses.clone(),
+            members: Vec::new(),
             addresses,
             channels: HashMap::new(),
             current: 0,
@@ -100,8 +123,32 @@ impl MetadClient {
         self.directory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds the addresses that the address file currently lists. Addresses are never removed.
-    pub fn reload(&self) {
+    /// Replaces the addresses from the configuration, and reads the address file again.
+    pub fn set_configured(&self, addresses: Vec<String>) {
+        let mut directory = self.directory();
+        directory.configured = addresses;
+        directory.rebuild();
+        drop(directory);
+        self.reload();
+    }
+
+    /// Replaces the addresses of the group's members. An empty list is ignored.
+    pub fn set_members(&self, addresses: Vec<String>) {
+        let mut directory = self.directory();
+        if !addresses.is_empty() && addresses != directory.members {
+            directory.members = addresses;
+            directory.rebuild();
+        }
+    }
+
+    /// Returns the addresses of the group's members, as far as they are known.
+    #[must_use]
+    pub fn members(&self) -> Vec<String> {
+        self.directory().members.clone()
+    }
+
+    /// Adds the addresses that the address file currently lists.
+    fn reload(&self) {
         let Some(text) = self.file.as_ref().and_then(|f| std::fs::read_to_string(f).ok()) else { return };
         let lines = text.split_whitespace().filter(|l| daemon::config::is_endpoint(l)).map(String::from);
         self.add_addresses(lines);
@@ -249,10 +296,13 @@ impl MetadClient {
             })
             .await;
         match response {
-            Ok(a) => postcard::from_bytes(&a.response).unwrap_or_else(|error| {
-                tracing::error!(%error, "cannot decode a response from metad; check that the versions match");
-                MetaResponse::Unavailable
-            }),
+            Ok(a) => {
+                self.set_members(a.metad);
+                postcard::from_bytes(&a.response).unwrap_or_else(|error| {
+                    tracing::error!(%error, "cannot decode a response from metad; check that the versions match");
+                    MetaResponse::Unavailable
+                })
+            }
             Err(error) => {
                 tracing::debug!(%error, "request to metad failed");
                 MetaResponse::Unavailable
@@ -271,8 +321,17 @@ impl MetadClient {
                 async move { c.register(request).await }
             })
             .await?;
-        self.add_addresses(response.metad.iter().cloned());
+        self.set_members(response.metad.clone());
         Ok(response)
+    }
+
+    /// Returns those of `drives` that were removed from the cluster, or none if no leader responds.
+    pub async fn removed_drives(&self, drives: Vec<u64>) -> Vec<u64> {
+        let response = self.with_leader(Duration::from_secs(2), |mut c| {
+            let request = DriveIds { drives: drives.clone() };
+            async move { c.removed_drives(request).await }
+        });
+        response.await.map(|removed| removed.drives).unwrap_or_default()
     }
 
     /// Opens the leader's stream of updates for this node.
@@ -341,6 +400,16 @@ mod tests {
             "{}",
             client.describe_attempts()
         );
+    }
+
+    #[test]
+    fn reported_members_replace_the_previous_ones() {
+        let client = MetadClient::new(vec!["a:1".into()], None);
+        client.set_members(vec!["a:1".into(), "b:1".into()]);
+        client.set_members(vec!["a:1".into(), "c:1".into()]);
+        assert_eq!(client.directory().addresses, ["a:1", "c:1"]);
+        client.set_configured(vec!["d:1".into()]);
+        assert_eq!(client.directory().addresses, ["a:1", "d:1", "c:1"]);
     }
 
     #[test]

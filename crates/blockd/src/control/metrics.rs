@@ -161,6 +161,7 @@ mod tests {
             serving: true,
             capacity: 10,
             used: 5,
+            grown_by: 0,
             free_replica_slots: 1,
             path: "/dev/c".into(),
             in_doubt: Vec::new(),

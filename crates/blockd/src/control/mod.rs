@@ -12,7 +12,9 @@ pub mod metad_client;
 mod metrics;
 pub mod mount;
 mod refusal;
+pub mod search;
 pub mod thread;
+mod upkeep;
 
 use crate::device::Drive;
 use crate::export::ConnId;
@@ -22,8 +24,8 @@ use node::{DriveState, LinkId, PendingAttachment, VerifyState};
 use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
 use proto::{BranchId, DriveId, Generation, MountId, RequestId, Time};
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use store::event::Failure;
+use store::{IoId, IoResult};
 
 /// The NBD option that caused a volume lookup, so that the response can be routed back.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -90,15 +92,11 @@ pub enum ToControl {
     Mounted {
         /// The mounted drive.
         drive: DriveId,
-        /// Its path, under which a failure may also have been recorded.
-        path: PathBuf,
     },
     /// Forget a drive that was removed from the cluster, so that it is not mounted again.
     Removed {
         /// The removed drive.
         drive: DriveId,
-        /// Its path.
-        path: PathBuf,
     },
 }
 
@@ -147,6 +145,17 @@ pub enum ToShard {
         /// Receives the result.
         on_mounted: MountCallback,
     },
+    /// A drive's discard thread has finished an operation.
+    Discarded {
+        /// The handle of the drive.
+        handle: u32,
+        /// The id of the operation.
+        io: IoId,
+        /// The outcome.
+        result: IoResult,
+    },
+    /// Stop reporting a drive that failed to mount, because it was removed from the cluster.
+    ForgetDrive(DriveId),
     /// Call the function with a status snapshot.
     Status(Box<dyn FnOnce(Status) + Send>),
     /// Report the progress of a volume verification.
@@ -209,6 +218,8 @@ pub struct ExportStatus {
 pub struct DriveStatus {
     /// Drive id, or 0 until the drive is mounted.
     pub drive: u64,
+    /// The id in the superblock, which is known even if the mount has failed.
+    pub superblock_id: DriveId,
     /// Path of the device or file.
     pub path: String,
     /// Size in bytes.

@@ -2,10 +2,7 @@
 //!
 //! A mount claims the drive within this process, locks it against other processes, checks its superblock,
 //! queues it for registration with metad and hands it to the shard. These steps block, so they run outside
-//! the control thread's runtime.
-//!
-//! A drive that cannot be mounted at startup is retried periodically. A drive that fails after it was mounted
-//! is not retried, because only the operator can tell whether the device works again.
+//! the control thread's runtime. At startup, [`super::search`] decides what to mount.
 
 use super::ToShard;
 use super::member::Member;
@@ -14,20 +11,20 @@ use crate::device::{self, Access, DeviceError};
 use crate::state_dir::StateError;
 use crate::tools::format::{self, FormatError, SuperblockError, remedy};
 use api::v1::RegisterDrive;
+use proto::limits::BLOCK;
 use proto::{DriveId, MountId};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError, mpsc};
+use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 use store::event::Failure;
+use store::format::superblock::Superblock;
 
-/// Interval between attempts to mount a drive.
-pub const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// How long an `AddDrive` call waits for the mount. The mount continues after the timeout.
 const ADD_TIMEOUT: Duration = Duration::from_secs(60);
-/// An unchanged mount error is logged again after this many attempts.
-const LOG_EVERY_ATTEMPTS: u32 = 20;
+/// A device counts as enlarged if it has grown by at least this fraction of its formatted size.
+const GROWTH_DIVISOR: u64 = 100;
 
 /// The reason why a drive could not be mounted.
 #[derive(Debug, thiserror::Error)]
@@ -54,6 +51,9 @@ pub enum MountError {
     )]
     /// Journal replay did not finish in time. It continues in the background.
     Slow { path: PathBuf, waited: Duration },
+    /// The device's name changed between the scan and the mount.
+    #[error("{path}: no longer holds drive {drive}")]
+    Renamed { path: PathBuf, drive: DriveId },
     /// The shard stopped before the mount finished.
     #[error("{0}: blockd is shutting down")]
     Stopping(PathBuf),
@@ -68,25 +68,12 @@ pub enum MountError {
     State(#[from] StateError),
 }
 
-impl MountError {
-    /// Returns whether the device is unreachable. If it comes back, it may have lost its write cache. Its id
-    /// cannot be read, so the failure has to be recorded by path.
-    fn is_unreachable(&self) -> bool {
-        match self {
-            // A permission error is no evidence about the device.
-            MountError::Device(DeviceError::Io { source, .. }) => {
-                source.kind() != io::ErrorKind::PermissionDenied
-            }
-            MountError::Superblock(SuperblockError::Io { .. } | SuperblockError::Truncated { .. }) => true,
-            _ => false,
-        }
-    }
-}
-
-/// A configured drive that cannot be mounted.
+/// A drive that cannot be mounted.
 #[derive(Clone, Debug)]
 pub struct MissingDrive {
-    /// Path of the drive.
+    /// The drive's id, or 0 for a configured path that has never named a drive.
+    pub drive: DriveId,
+    /// The drive's last path.
     pub path: PathBuf,
     /// The latest error.
     pub error: String,
@@ -98,29 +85,57 @@ pub struct MissingDrive {
 #[derive(Default)]
 pub struct Mounts {
     claims: Claims,
-    missing: Mutex<BTreeMap<PathBuf, MissingDrive>>,
+    missing: Mutex<BTreeMap<(DriveId, PathBuf), MissingDrive>>,
+    /// The bytes that were added to each enlarged device, as of the last measurement.
+    growth: Mutex<BTreeMap<DriveId, u64>>,
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Mounts {
-    /// Returns the drives whose latest mount attempt failed.
+    /// Returns the devices that this process has claimed.
     #[must_use]
-    pub fn missing(&self) -> Vec<MissingDrive> {
-        self.missing.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+    pub fn claims(&self) -> &Claims {
+        &self.claims
     }
 
-    fn clear_missing(&self, path: &Path) {
-        self.missing.lock().unwrap_or_else(PoisonError::into_inner).remove(path);
+    /// Returns the drives whose latest mount attempt failed, unless another attempt is in progress.
+    #[must_use]
+    pub fn missing(&self) -> Vec<MissingDrive> {
+        locked(&self.missing).values().filter(|missing| !self.claims.holds(missing.drive)).cloned().collect()
+    }
+
+    /// Stops reporting the drive, and the configured `path`, as missing.
+    pub(super) fn clear_missing(&self, drive: DriveId, path: &Path) {
+        locked(&self.missing).retain(|(id, at), _| if id.0 == 0 { at != path } else { *id != drive });
     }
 
     /// Records a failed attempt. Returns true if the error differs from the previous one.
-    fn record_missing(&self, path: &Path, error: String) -> bool {
-        let mut missing = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
-        let entry = missing.entry(path.into());
-        let fresh = || MissingDrive { path: path.into(), error: String::new(), since: Instant::now() };
-        let record = entry.or_insert_with(fresh);
+    pub(super) fn record_missing(&self, drive: DriveId, path: &Path, error: String) -> bool {
+        let mut missing = locked(&self.missing);
+        let fresh = || MissingDrive { drive, path: path.into(), error: String::new(), since: Instant::now() };
+        let record = missing.entry((drive, path.into())).or_insert_with(fresh);
         let changed = record.error != error;
         record.error = error;
         changed
+    }
+
+    /// Compares the size of each mounted device with the size that it was formatted with. This can block.
+    pub(super) fn measure_growth(&self) {
+        let growth = self.claims.all().into_iter().filter_map(|claimed| {
+            let (drive, formatted) = claimed.drive?;
+            let added = device::current_size(&claimed.path)?.saturating_sub(formatted);
+            (added >= formatted / GROWTH_DIVISOR).then_some((drive, added))
+        });
+        let growth = growth.collect();
+        *locked(&self.growth) = growth;
+    }
+
+    /// Returns the bytes that were added to the drive's device after it was formatted.
+    pub(super) fn grown_by(&self, drive: DriveId) -> u64 {
+        locked(&self.growth).get(&drive).copied().unwrap_or(0)
     }
 }
 
@@ -172,9 +187,31 @@ pub fn add(
         }
         (claim, None) => claim?,
     };
-    let mounted = mount(member, path, claim, Some(ADD_TIMEOUT))?;
-    member.mounts.clear_missing(path);
-    Ok(mounted)
+    mount(member, path, claim, None, Some(ADD_TIMEOUT))
+}
+
+/// Mounts the drive that a scan found at `path`, and waits for the result.
+pub(super) fn mount_found(member: &Member, path: &Path, drive: DriveId) -> Result<(), MountError> {
+    mount(member, path, member.mounts.claims.claim(path)?, Some(drive), None).map(drop)
+}
+
+/// Records the drive and its path in the state directory. Returns whether the drive may have lost unflushed
+/// writes since its last mount.
+fn remember(member: &Member, path: &Path, superblock: &Superblock) -> Result<bool, StateError> {
+    let (state, name) = (&member.state, superblock.drive.to_string());
+    if state.drives()?.contains_key(&superblock.drive) {
+        // The next start finds the drive even with an outdated path, so a full system disk must not stop it.
+        if let Err(error) = state.set_drive(superblock.drive, path) {
+            tracing::warn!(%error, "cannot record the drive's new path in state_dir");
+        }
+    } else {
+        // Another state directory has mounted this drive, and its record of failures is lost.
+        if !superblock.mounts.is_empty() {
+            state.set_failed(&name)?;
+        }
+        state.set_drive(superblock.drive, path)?;
+    }
+    state.has_failed(&name)
 }
 
 /// Mounts a claimed drive and waits for the store's result, without a limit if `timeout` is `None`.
@@ -182,18 +219,23 @@ fn mount(
     member: &Member,
     path: &Path,
     claim: Claim,
+    expected: Option<DriveId>,
     timeout: Option<Duration>,
 ) -> Result<(DriveId, u64), MountError> {
     let failed = |source| MountError::Io { path: path.into(), source };
     let mut drive = device::open(path, Access::ReadWrite, device::LOCK_WAIT)?;
-    let path_text = path.display().to_string();
     let superblock = format::drive_superblock(&drive)?;
     let rejected = |source| MountError::Failed { path: path.into(), source };
     superblock.check_owner(member.cluster, member.node, drive.size).map_err(rejected)?;
+    if let Some(drive) = expected.filter(|id| *id != superblock.drive) {
+        return Err(MountError::Renamed { path: path.into(), drive });
+    }
+    if !claim.identify(superblock.drive, superblock.layout.pages * BLOCK as u64) {
+        return Err(rejected(Failure::DuplicateId));
+    }
     drive.claim = Some(claim);
     drive.id = superblock.drive;
-    drive.failed =
-        member.state.has_failed(&path_text)? | member.state.has_failed(&superblock.drive.to_string())?;
+    drive.failed = remember(member, path, &superblock)?;
     let capacity = drive.size;
     member.add_drive(RegisterDrive { drive: superblock.drive.0, capacity, path: path.display().to_string() });
     let mount_id = MountId(daemon::random_u64().map_err(failed)?);
@@ -207,36 +249,7 @@ fn mount(
             mpsc::RecvTimeoutError::Disconnected => MountError::Stopping(path.into()),
         })?,
     };
-    Ok((result.map_err(rejected)?, capacity))
-}
-
-/// Mounts a drive at startup, retrying every `interval` until it succeeds. Run it on a dedicated thread.
-pub fn mount_with_retry(member: &Member, path: &Path, interval: Duration) {
-    for attempts in 0_u32.. {
-        let claimed = member.mounts.claims.claim(path).map_err(MountError::from);
-        match claimed.and_then(|claim| mount(member, path, claim, None)) {
-            Ok((drive, _)) => {
-                if attempts > 0 {
-                    tracing::info!(%drive, path = %path.display(), attempts, "drive mounted after retries");
-                }
-                break;
-            }
-            // An operator has added the drive in the meantime, or the node is stopping.
-            Err(MountError::Device(DeviceError::AlreadyClaimed { .. }) | MountError::Stopping(_)) => break,
-            Err(error) => {
-                if error.is_unreachable()
-                    && let Err(error) = member.state.set_failed(&path.display().to_string())
-                {
-                    tracing::error!(%error, "cannot record in state_dir that the drive is unreachable");
-                }
-                let interval = interval.as_secs();
-                if member.mounts.record_missing(path, error.to_string()) || attempts % LOG_EVERY_ATTEMPTS == 0
-                {
-                    tracing::error!(%error, attempts, "cannot mount the drive; retrying every {interval} s");
-                }
-            }
-        }
-        std::thread::sleep(interval);
-    }
-    member.mounts.clear_missing(path);
+    let id = result.map_err(rejected)?;
+    member.mounts.clear_missing(superblock.drive, path);
+    Ok((id, capacity))
 }

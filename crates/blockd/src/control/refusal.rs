@@ -25,10 +25,7 @@ fn error_codes(error: &MountError) -> (u32, u8) {
         DeviceError::AlreadyClaimed { .. } | DeviceError::InUse { .. } => IN_USE,
         DeviceError::UnsupportedType(_) | DeviceError::NoDirectIo(_) => UNUSABLE,
     };
-    let of_failure = |e: &Failure| match e {
-        Failure::Io { .. } | Failure::Flush { .. } => BROKEN,
-        _ => UNUSABLE,
-    };
+    let of_failure = |e: &Failure| if e.is_device_fault() { BROKEN } else { UNUSABLE };
     match error {
         MountError::Device(e) | MountError::Format(FormatError::Device(e)) => of_device(e),
         MountError::Io { source, .. }
@@ -41,6 +38,7 @@ fn error_codes(error: &MountError) -> (u32, u8) {
         MountError::Superblock(SuperblockError::Bad { source, .. }) | MountError::Failed { source, .. } => {
             of_failure(source)
         }
+        MountError::Renamed { .. } => (1974, exit::NOT_FOUND),
         MountError::Slow { .. } => (1909, exit::UNKNOWN_OUTCOME),
         MountError::Stopping(_) => (1908, exit::UNREACHABLE),
         MountError::Removed(_) => (1110, exit::CONFLICT),

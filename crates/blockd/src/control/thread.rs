@@ -57,6 +57,7 @@ pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
         let Setup { member, info, mut from_shard, admin_socket, admin_port, log, config } = setup;
         tokio::spawn(member.clone().registration_loop());
         tokio::spawn(member.clone().watch_loop());
+        super::upkeep::spawn(&member);
         admin_socket.set_nonblocking(true)?;
         let socket = tokio_stream::wrappers::UnixListenerStream::new(tokio::net::UnixListener::from_std(
             admin_socket,
@@ -118,12 +119,12 @@ async fn signals(member: Arc<Member>, log: FilterHandle, config: PathBuf) {
     }
 }
 
-/// Applies the settings that can change at run time: the log filter and the contents of `metad_file`.
+/// Applies the settings that can change at run time: the log filter and the metads' addresses.
 fn reload(member: &Member, log: &FilterHandle, path: &Path) {
     match Config::load(path) {
         Ok(config) => {
             log.set(&config.log);
-            member.metad.reload();
+            member.metad.set_configured(config.metad);
             tracing::info!(log = config.log, "configuration reloaded");
         }
         Err(error) => tracing::error!(%error, "cannot reload the configuration; keeping the current one"),

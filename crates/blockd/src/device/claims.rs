@@ -5,6 +5,7 @@
 //! underlying device or inode, so they also detect aliases such as symbolic links.
 
 use super::DeviceError;
+use proto::DriveId;
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -13,12 +14,29 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The device number of a block device, or the file system and inode of a file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Identity {
+pub(crate) enum Identity {
     Device(u64),
     File(u64, u64),
 }
 
-type ClaimTable = BTreeMap<Identity, PathBuf>;
+impl Identity {
+    pub(crate) fn of(path: &Path) -> io::Result<Identity> {
+        let meta = std::fs::metadata(path)?;
+        let is_device = meta.file_type().is_block_device();
+        Ok(if is_device { Identity::Device(meta.rdev()) } else { Identity::File(meta.dev(), meta.ino()) })
+    }
+}
+
+/// A claimed device or file.
+#[derive(Clone, Debug)]
+pub struct Claimed {
+    /// The path under which it was claimed.
+    pub path: PathBuf,
+    /// The drive's id and its size in bytes when it was formatted, once the superblock has been read.
+    pub drive: Option<(DriveId, u64)>,
+}
+
+type ClaimTable = BTreeMap<Identity, Claimed>;
 
 /// The set of drives that this process has claimed. Clones share the set.
 #[derive(Clone, Default, Debug)]
@@ -43,18 +61,41 @@ impl Claims {
     /// `path` is inaccessible.
     pub fn claim(&self, path: &Path) -> Result<Claim, DeviceError> {
         let failed = |source: io::Error| DeviceError::Io { path: path.into(), source };
-        let meta = std::fs::metadata(path).map_err(failed)?;
-        let identity = if meta.file_type().is_block_device() {
-            Identity::Device(meta.rdev())
-        } else {
-            Identity::File(meta.dev(), meta.ino())
-        };
+        let identity = Identity::of(path).map_err(failed)?;
         let mut claimed = locked(&self.0);
         if let Some(known) = claimed.get(&identity) {
-            return Err(DeviceError::AlreadyClaimed { path: path.into(), known: known.clone() });
+            return Err(DeviceError::AlreadyClaimed { path: path.into(), known: known.path.clone() });
         }
-        claimed.insert(identity, path.into());
+        claimed.insert(identity, Claimed { path: path.into(), drive: None });
         Ok(Claim { identity, claimed: self.0.clone() })
+    }
+
+    /// Returns all current claims.
+    #[must_use]
+    pub fn all(&self) -> Vec<Claimed> {
+        locked(&self.0).values().cloned().collect()
+    }
+
+    /// Returns whether the drive with this id is mounted or being mounted.
+    #[must_use]
+    pub fn holds(&self, drive: DriveId) -> bool {
+        holds(&locked(&self.0), drive)
+    }
+}
+
+fn holds(table: &ClaimTable, drive: DriveId) -> bool {
+    table.values().any(|claimed| claimed.drive.is_some_and(|(id, _)| id == drive))
+}
+
+impl Claim {
+    /// Records which drive the claimed device holds, and its formatted size in bytes. Returns false if another
+    /// claimed device holds the same drive.
+    #[must_use]
+    pub fn identify(&self, drive: DriveId, formatted: u64) -> bool {
+        let mut table = locked(&self.claimed);
+        let unique = !holds(&table, drive);
+        table.entry(self.identity).and_modify(|claimed| claimed.drive = unique.then_some((drive, formatted)));
+        unique
     }
 }
 

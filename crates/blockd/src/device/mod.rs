@@ -5,6 +5,7 @@
 //! the last in-flight write has finished, and a new process cannot race with those writes.
 
 pub mod claims;
+pub mod scan;
 pub mod signature;
 
 use crate::sys;
@@ -22,6 +23,8 @@ pub const LOCK_WAIT: Duration = Duration::from_secs(10);
 /// How long a read-only tool waits for the lock. This is enough for a process that was just killed to release
 /// it.
 pub const READ_ONLY_LOCK_WAIT: Duration = Duration::from_secs(1);
+/// The unit of `st_blocks` and of sizes in sysfs, in bytes.
+const SECTOR: u64 = 512;
 
 /// The reason why a drive could not be opened.
 #[derive(Debug, thiserror::Error)]
@@ -71,6 +74,10 @@ pub struct Drive {
     pub volatile_cache: bool,
     /// True for a block device, false for a file.
     pub is_device: bool,
+    /// True for a file that has no holes.
+    pub preallocated: bool,
+    /// True if submitting an I/O can block. FUSE ignores io_uring's request not to.
+    pub submission_blocks: bool,
     /// The claim on the drive, if this process is going to serve it.
     pub claim: Option<claims::Claim>,
     /// Drive id from the superblock, or 0 if the superblock has not been read.
@@ -124,6 +131,7 @@ pub fn open(path: &Path, access: Access, wait: Duration) -> Result<Drive, Device
     let sys = Path::new("/sys");
     let numbers = sys::device_numbers(if is_device { meta.rdev() } else { meta.dev() });
     let volatile_cache = !is_device || has_volatile_cache(sys, numbers);
+    let submission_blocks = !is_device && sys::is_on_fuse(&file).unwrap_or(false);
     let size = size / BLOCK as u64 * BLOCK as u64;
     Ok(Drive {
         fd: file.into(),
@@ -131,11 +139,25 @@ pub fn open(path: &Path, access: Access, wait: Duration) -> Result<Drive, Device
         size,
         volatile_cache,
         is_device,
+        preallocated: !is_device && meta.blocks() * SECTOR >= size,
+        submission_blocks,
         claim: None,
         id: DriveId(0),
         failed: false,
         disk: disk_number(sys, numbers),
     })
+}
+
+/// Returns the current size in bytes of the device or file at `path`, without opening it.
+#[must_use]
+pub fn current_size(path: &Path) -> Option<u64> {
+    let meta = std::fs::metadata(path).ok()?;
+    if !meta.file_type().is_block_device() {
+        return Some(meta.len());
+    }
+    let sectors: u64 =
+        attribute(Path::new("/sys"), sys::device_numbers(meta.rdev()), "size")?.parse().ok()?;
+    Some(sectors * SECTOR)
 }
 
 /// Reads the cache mode from sysfs. The cache counts as volatile unless the kernel reports `write through`.

@@ -23,6 +23,8 @@ struct Entry {
     serial: u32,
     /// Whether the descriptor is in the registered-file table, at the same index as this entry.
     registered: bool,
+    /// Whether operations go straight to a kernel worker thread.
+    offloaded: bool,
     in_flight: u32,
     closing: bool,
 }
@@ -56,6 +58,7 @@ impl Fds {
             fd,
             serial: self.serial,
             registered: false,
+            offloaded: false,
             in_flight: 0,
             closing: false,
         });
@@ -65,6 +68,10 @@ impl Fds {
                 uring.submitter().register_files_update(index32, &[raw]).is_ok_and(|n| n == 1);
         }
         Fd { index: index32, serial: self.serial }
+    }
+
+    pub(super) fn offload(&mut self, fd: Fd) {
+        self.entry(fd).offloaded = true;
     }
 
     fn entry(&mut self, fd: Fd) -> &mut Entry {
@@ -130,10 +137,11 @@ impl Fds {
 }
 
 fn target(entry: &Entry, fd: Fd) -> Target {
+    let flags = if entry.offloaded { squeue::Flags::ASYNC } else { squeue::Flags::empty() };
     if entry.registered {
         let index = i32::try_from(fd.index).expect("the index is below REGISTERED_FILES");
-        Target { fd: types::Fd(index), flags: squeue::Flags::FIXED_FILE }
+        Target { fd: types::Fd(index), flags: flags | squeue::Flags::FIXED_FILE }
     } else {
-        Target { fd: types::Fd(entry.fd.as_raw_fd()), flags: squeue::Flags::empty() }
+        Target { fd: types::Fd(entry.fd.as_raw_fd()), flags }
     }
 }

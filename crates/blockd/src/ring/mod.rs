@@ -27,8 +27,8 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-/// How long dropping a ring waits for operations in flight.
-const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long dropping a ring waits for operations in flight. Only those on a hung drive take that long.
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The `user_data` of cancellation requests, whose completions are ignored.
 const CANCEL: u64 = u64::MAX;
 
@@ -113,6 +113,12 @@ impl<T> Ring<T> {
     /// Takes ownership of a descriptor and returns its handle.
     pub fn add(&mut self, fd: OwnedFd) -> Fd {
         self.fds.add(&self.uring, fd)
+    }
+
+    /// Makes kernel worker threads start all operations on `fd`, for a file that could otherwise block
+    /// [`Ring::submit_and_wait`].
+    pub fn offload(&mut self, fd: Fd) {
+        self.fds.offload(fd);
     }
 
     /// Closes a descriptor once its operations have ended. Socket operations are cancelled, and drive
@@ -341,7 +347,11 @@ impl<T> Drop for Ring<T> {
             }
             self.done.clear();
         }
-        std::mem::forget(std::mem::take(&mut self.ops));
+        if !self.ops.is_empty() {
+            // Unregistering or closing the files could wait for these operations too.
+            std::mem::forget((std::mem::take(&mut self.ops), std::mem::take(&mut self.fds)));
+            return;
+        }
         // The kernel frees a ring asynchronously. Unregister the files now so that locks and sockets are
         // released promptly.
         let _ = self.uring.submitter().unregister_files();

@@ -7,6 +7,9 @@ use std::io;
 const SUBMISSION_ENTRIES: u32 = 512;
 /// Size of the completion queue. It normally holds everything in flight, and the kernel buffers any overflow.
 const COMPLETION_ENTRIES: u32 = 8192;
+/// The limit on kernel threads for drive operations that block. With the default of four per CPU, one hung drive
+/// could occupy them all and stall the other drives. Threads start only while the existing ones are blocked.
+const DRIVE_WORKERS_MAX: u32 = 1024;
 
 /// The reason why io_uring is unavailable.
 #[derive(Debug, thiserror::Error)]
@@ -43,14 +46,17 @@ pub enum RingError {
 
 /// Creates a ring that only the calling thread may submit to.
 pub(super) fn build() -> io::Result<IoUring> {
-    IoUring::builder()
+    let uring = IoUring::builder()
         .setup_single_issuer()
         .setup_defer_taskrun()
         .setup_coop_taskrun()
         .setup_submit_all()
         .setup_cqsize(COMPLETION_ENTRIES)
         .setup_clamp()
-        .build(SUBMISSION_ENTRIES)
+        .build(SUBMISSION_ENTRIES)?;
+    // The second value leaves the limit for sockets unchanged. If the call fails, the default limit applies.
+    let _ = uring.submitter().register_iowq_max_workers(&mut [DRIVE_WORKERS_MAX, 0]);
+    Ok(uring)
 }
 
 /// Reads `kernel.io_uring_disabled`, if the kernel has that setting.

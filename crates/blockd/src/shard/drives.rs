@@ -4,16 +4,19 @@
 //! When a drive fails, its descriptor and claim are released so that it can be added again without a restart.
 //! Its entry remains until then, for status reports.
 
-use crate::control::{DriveStatus, MountCallback, ToControl};
+use super::discard::DiscardThread;
+use super::mailbox::Sender;
+use crate::control::{DriveStatus, MountCallback, ToControl, ToShard};
 use crate::device::Drive;
 use crate::device::claims::Claim;
 use crate::ring::{Fd, Ring};
 use crate::shard::Tag;
+use node::event::DriveParams;
 use node::{DriveState, DriveView, Event};
-use proto::DriveId;
+use proto::{DriveId, MountId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use store::event::Failure;
+use store::event::{DeviceSettings, Failure};
 use store::{IoId, IoOp, IoResult};
 
 /// I/O counters of one drive since it was mounted.
@@ -34,6 +37,8 @@ pub struct DriveCounts {
 struct Entry {
     /// The descriptor and the claim, or `None` after the drive has failed.
     device: Option<(Fd, Option<Claim>)>,
+    /// `None` if the drive gets no discards.
+    discards: Option<DiscardThread>,
     path: PathBuf,
     /// Drive id from the superblock.
     id: DriveId,
@@ -52,17 +57,55 @@ pub struct Drives {
     next: u32,
     /// Drives that have failed and have not been mounted since.
     failed: BTreeSet<DriveId>,
+    settings: DeviceSettings,
 }
 
 impl Drives {
-    /// Adds an open device and returns its handle. It replaces the entry of a failed drive with the same
-    /// path.
-    pub fn add(&mut self, ring: &mut Ring<Tag>, drive: Drive, on_mounted: MountCallback) -> u32 {
-        self.all.retain(|_, entry| entry.device.is_some() || entry.path != drive.path);
+    /// Sets the I/O timeout and the discard policy of the drives that are added from now on.
+    pub fn configure(&mut self, settings: DeviceSettings) {
+        self.settings = settings;
+    }
+
+    /// Adds an open device and returns its description for the state machine. It replaces the entry of a failed
+    /// drive with the same id, or of a failed mount at the same path.
+    /// `shard` receives the results of the drive's discards.
+    pub fn add(
+        &mut self,
+        ring: &mut Ring<Tag>,
+        shard: Sender<ToShard>,
+        drive: Drive,
+        mount_id: MountId,
+        on_mounted: MountCallback,
+    ) -> DriveParams {
+        let replaced = |entry: &Entry| entry.id == drive.id || (entry.drive == 0 && entry.path == drive.path);
+        self.all.retain(|_, entry| entry.device.is_some() || !replaced(entry));
         let handle = self.next;
         self.next += 1;
+        // Holes in a preallocated file would give up the guarantee that its writes find space.
+        let discard = self.settings.discard.filter(|_| !drive.preallocated);
+        let discards = discard.and_then(|_| {
+            DiscardThread::start(&drive, handle, shard)
+                .inspect_err(|error| tracing::warn!(%error, "cannot start a thread for discards"))
+                .ok()
+        });
+        let params = DriveParams {
+            handle,
+            size: drive.size,
+            volatile_cache: drive.volatile_cache,
+            path: drive.path.display().to_string(),
+            mount_id,
+            // The state directory may not have the record of a very recent failure yet.
+            previously_failed: drive.failed || self.failed.contains(&drive.id),
+            disk_sequence: drive.disk,
+            settings: DeviceSettings { discard, ..self.settings },
+        };
+        let fd = ring.add(drive.fd);
+        if drive.submission_blocks {
+            ring.offload(fd);
+        }
         let entry = Entry {
-            device: Some((ring.add(drive.fd), drive.claim)),
+            device: Some((fd, drive.claim)),
+            discards,
             path: drive.path,
             id: drive.id,
             drive: 0,
@@ -71,7 +114,7 @@ impl Drives {
             counts: DriveCounts::default(),
         };
         self.all.insert(handle, entry);
-        handle
+        params
     }
 
     /// Submits an operation. If the drive is closed, returns the failure event for the state machine instead.
@@ -95,6 +138,10 @@ impl Drives {
                 counts.bytes_written += pieces.iter().map(|p| p.len() as u64).sum::<u64>();
                 ring.write(fd, offset, pieces, tag);
             }
+            IoOp::Discard { offset, blocks } => match &entry.discards {
+                Some(thread) => thread.submit(io, offset, blocks),
+                None => return Some(Event::Io { handle, io, result: IoResult::Failed(libc::EOPNOTSUPP) }),
+            },
             IoOp::Flush => {
                 counts.flushes += 1;
                 ring.flush(fd, tag);
@@ -112,7 +159,7 @@ impl Drives {
         if let Some(callback) = entry.on_mounted.take() {
             callback(Ok(drive));
         }
-        Some(ToControl::Mounted { drive, path: entry.path.clone() })
+        Some(ToControl::Mounted { drive })
     }
 
     /// Handles a drive failure by closing the drive. Returns the message that updates the state directory, if
@@ -124,12 +171,13 @@ impl Drives {
         let entry = self.all.get_mut(&handle)?;
         let (path, drive) = (entry.path.clone(), entry.id);
         let removed = failure == Failure::Removed;
-        let io_error = matches!(failure, Failure::Io { .. } | Failure::Flush { .. });
+        let io_error = failure.is_device_fault();
         if removed {
             tracing::warn!(%drive, path = %path.display(), "drive was removed from the cluster; releasing it");
         } else {
             tracing::error!(path = %path.display(), error = %failure, "drive failed");
         }
+        entry.discards = None;
         if let Some((fd, claim)) = entry.device.take() {
             ring.close(fd);
             drop(claim);
@@ -140,13 +188,19 @@ impl Drives {
         if removed {
             self.all.remove(&handle);
             self.failed.remove(&drive);
-            return Some(ToControl::Removed { drive, path });
+            return Some(ToControl::Removed { drive });
         }
         if entry.drive == 0 && !io_error {
             return None;
         }
         self.failed.insert(drive);
         Some(ToControl::Failed { drive })
+    }
+
+    /// Drops the entry of a drive that failed to mount and was then removed from the cluster.
+    pub fn forget(&mut self, drive: DriveId) {
+        self.all.retain(|_, entry| entry.device.is_some() || entry.id != drive);
+        self.failed.remove(&drive);
     }
 
     /// Returns the failed drives, so that shutdown can record those that the control thread has not recorded
@@ -163,6 +217,7 @@ impl Drives {
             let view = views.remove(handle);
             DriveStatus {
                 drive: entry.drive,
+                superblock_id: entry.id,
                 path: entry.path.display().to_string(),
                 capacity: entry.size,
                 since: view.as_ref().map(|v| v.since),

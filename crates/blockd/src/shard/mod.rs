@@ -8,13 +8,13 @@
 //! The state machine's effects are always drained before it receives the next event. Events that arise while
 //! draining are queued and delivered afterwards.
 
+mod discard;
 pub mod drives;
 pub mod machine;
 pub mod mailbox;
 mod notice;
 
-use crate::control::{MountCallback, Status, ToControl, ToShard};
-use crate::device::Drive;
+use crate::control::{Status, ToControl, ToShard};
 use crate::export::{ConnId, Exports, Limits};
 use crate::net::{Links, SocketOp};
 use crate::ring::{Completion, Errno, Fd, Outcome, Ring};
@@ -22,12 +22,12 @@ use crate::sys;
 use drives::Drives;
 use machine::StateMachine;
 use mailbox::Mailbox;
-use node::event::DriveParams;
 use node::{Effect, Event, LinkId};
-use proto::{DriveId, MountId, Span, Time};
+use proto::{DriveId, Span, Time};
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::OwnedFd;
+use store::event::DeviceSettings;
 use store::{IoId, IoResult};
 
 /// Delay before retrying a failed accept, which usually means that the process is out of descriptors.
@@ -149,6 +149,11 @@ impl<C: StateMachine> Shard<C> {
     pub fn configure_exports(&mut self, node: &str, limits: Limits) {
         self.exports.node = node.into();
         self.exports.limits = limits;
+    }
+
+    /// Sets the I/O timeout and the discard policy of the drives that are added from now on.
+    pub fn configure_drives(&mut self, settings: DeviceSettings) {
+        self.drives.configure(settings);
     }
 
     /// Starts accepting connections on a listening socket.
@@ -383,26 +388,16 @@ impl<C: StateMachine> Shard<C> {
                 }
             }
             ToShard::Drive { drive, mount_id, on_mounted } => {
-                self.add_drive(now, drive, mount_id, on_mounted)
+                let params =
+                    self.drives.add(&mut self.ring, self.mailbox.sender(), drive, mount_id, on_mounted);
+                self.deliver(now, Event::AddDrive(params));
             }
+            ToShard::Discarded { handle, io, result } => self.deliver(now, Event::Io { handle, io, result }),
+            ToShard::ForgetDrive(drive) => self.drives.forget(drive),
             ToShard::Status(reply) => reply(self.status()),
             ToShard::Verification { request, reply } => reply(self.machine.verification(request)),
             ToShard::Stop => self.stop(now),
         }
-    }
-
-    fn add_drive(&mut self, now: Time, drive: Drive, mount_id: MountId, on_mounted: MountCallback) {
-        let mut params = DriveParams {
-            handle: 0,
-            size: drive.size,
-            volatile_cache: drive.volatile_cache,
-            path: drive.path.display().to_string(),
-            mount_id,
-            previously_failed: drive.failed,
-            disk_sequence: drive.disk,
-        };
-        params.handle = self.drives.add(&mut self.ring, drive, on_mounted);
-        self.deliver(now, Event::AddDrive(params));
     }
 
     fn stop(&mut self, now: Time) {

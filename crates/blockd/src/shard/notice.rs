@@ -52,6 +52,10 @@ fn log_store(drive: Option<DriveId>, notice: &StoreNotice) {
         StoreNotice::Repaired { branch, chunk, block } => {
             info!(drive, %branch, %chunk, block, "block rewritten")
         }
+        StoreNotice::DiscardRefused { errno } => {
+            let error = std::io::Error::from_raw_os_error(*errno);
+            info!(drive, %error, "the device refused a discard; freed space will not be discarded");
+        }
         StoreNotice::JournalFull => info!(drive, "journal is full; writes wait for a checkpoint"),
         StoreNotice::Recovered { batches, dropped, bytes } => {
             info!(drive, batches, bytes, discarded_writes = dropped, "journal replayed");

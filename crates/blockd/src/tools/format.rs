@@ -186,8 +186,7 @@ pub enum SuperblockError {
     Io { path: PathBuf, source: io::Error },
     #[error(
         "{path}: has {size} bytes, less than the {SUPERBLOCK_BYTES} that the superblocks need, so it is \
-         truncated or is not a blockd drive. Nothing was changed. Restore a complete copy, or reformat it \
-         and let the other replicas refill it (blockctl drive add, or blockd-format --size for a file)"
+         truncated or is not a blockd drive. Nothing was changed. Check the path, or restore a complete copy"
     )]
     /// The drive is too small to hold the superblocks.
     Truncated { path: PathBuf, size: u64 },
@@ -201,8 +200,8 @@ pub enum SuperblockError {
 pub fn remedy(failure: &Failure) -> &'static str {
     match failure {
         Failure::NoSuperblock | Failure::Foreign(_) => {
-            "Nothing was changed. To format it for this node, run blockctl drive add (with --force=REASON \
-             to overwrite existing data) or blockd-format"
+            "Nothing was changed. Check that the path names the intended disk, because device names can \
+             change at boot"
         }
         Failure::Shrunk { .. } => "Nothing was changed. Restore the device to its original size",
         Failure::UnsupportedVersion(_) => {
@@ -224,7 +223,7 @@ pub fn remedy(failure: &Failure) -> &'static str {
             "Its data cannot be trusted and must come from the other replicas. Replace the drive, or \
              reformat it: blockctl drive add --force=REASON"
         }
-        Failure::Io { .. } | Failure::Flush { .. } => {
+        Failure::Io { .. } | Failure::Flush { .. } | Failure::Hung { .. } => {
             "Check the kernel log. If the device works again, run blockctl drive add --no-format; \
              otherwise replace it"
         }
@@ -351,7 +350,7 @@ mod tests {
             let drive = device::open(&path, Access::ReadOnly, Duration::ZERO).unwrap();
             let e = drive_superblock(&drive).unwrap_err().to_string();
             let has = format!("drive: has {} bytes, less than the 131072", size / 4096 * 4096);
-            assert!(e.contains(&has) && e.contains("blockctl drive add"), "{e}");
+            assert!(e.contains(&has) && e.contains("Check the path"), "{e}");
             let e = crate::tools::inspect::inspect(&drive).unwrap_err().to_string();
             assert!(e.contains(&has), "{e}");
         }

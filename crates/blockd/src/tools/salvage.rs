@@ -201,6 +201,7 @@ fn mount_store(drive: &Drive, file: &File, mut store: Store, strict: bool) -> Re
             }
             IoOp::Read { offset, blocks } => IoResult::Read(read(file, offset, blocks as usize).freeze()),
             IoOp::Write { .. } => IoResult::Written,
+            IoOp::Discard { .. } => IoResult::Discarded,
             IoOp::Flush => IoResult::Flushed,
         };
         store.handle(Time(0), Event::Io { io, result });

@@ -78,7 +78,7 @@ impl NodeService for FakeMetad {
             node: if request.node == 0 { 5 } else { request.node },
             name: request.name.clone(),
             cluster: CLUSTER.to_be_bytes().to_vec(),
-            metad: Vec::new(),
+            ..RegisterResponse::default()
         };
         self.registered.lock().unwrap().push(request);
         Ok(Response::new(answer))
@@ -95,7 +95,13 @@ impl NodeService for FakeMetad {
             ready: true,
         };
         let response = postcard::to_stdvec(&MetaResponse::Volumes(vec![summary])).unwrap();
-        Ok(Response::new(NodeResponse { response }))
+        Ok(Response::new(NodeResponse { response, metad: Vec::new() }))
+    }
+    async fn removed_drives(
+        &self,
+        _: Request<api::v1::DriveIds>,
+    ) -> Result<Response<api::v1::DriveIds>, Status> {
+        Ok(Response::new(api::v1::DriveIds::default()))
     }
     type WatchStream = std::pin::Pin<Box<dyn Stream<Item = Result<WatchEvent, Status>> + Send>>;
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {

@@ -7,7 +7,8 @@ use api::v1::RegisterRequest;
 use blockd::control::ToShard;
 use blockd::control::member::Member;
 use blockd::control::metad_client::MetadClient;
-use blockd::control::mount::{add, mount_with_retry};
+use blockd::control::mount::add;
+use blockd::control::search::Search;
 use blockd::device::{self, Access};
 use blockd::ring::Ring;
 use blockd::shard::mailbox::Mailbox;
@@ -16,6 +17,7 @@ use blockd::state_dir::StateDir;
 use blockd::tools::format::{FormatOptions, format};
 use common::{CLUSTER, FakeNode, format_options};
 use node::DriveState;
+use proto::DriveId;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -54,6 +56,40 @@ impl TestShard {
     }
     fn add(&self, path: &Path) -> Result<u64, String> {
         add(&self.member, path, None, "").map(|(_, size)| size).map_err(|e| e.to_string())
+    }
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+    /// Formats a drive that the state directory remembers at `name`.
+    fn known_drive(&self, name: &str) -> DriveId {
+        let drive = format(&self.path(name), &format_options()).unwrap().drive;
+        self.member.state.set_drive(drive, &self.path(name)).unwrap();
+        drive
+    }
+    fn rename(&self, from: &str, to: &str) {
+        std::fs::rename(self.path(from), self.path(to)).unwrap();
+    }
+    /// Creates a file that has the same superblocks and size as a drive.
+    fn copy(&self, from: &str, to: &str) {
+        let mut head = std::io::Read::take(std::fs::File::open(self.path(from)).unwrap(), 1 << 20);
+        let mut copy = std::fs::File::create(self.path(to)).unwrap();
+        std::io::copy(&mut head, &mut copy).unwrap();
+        copy.set_len(256 << 20).unwrap();
+    }
+    /// Runs the first attempt of a search.
+    fn search(&self, configured: &[&str]) -> Search {
+        let configured: Vec<PathBuf> = configured.iter().map(|name| self.path(name)).collect();
+        let mut search = Search::new(&self.member.state, &configured).unwrap();
+        search.attempt(&self.member);
+        search
+    }
+    fn errors(&self) -> Vec<String> {
+        self.member.mounts.missing().into_iter().map(|missing| missing.error).collect()
+    }
+    /// Returns the path under which a drive is mounted.
+    fn mounted_at(&self, drive: DriveId) -> Option<PathBuf> {
+        let mut claims = self.member.mounts.claims().all().into_iter();
+        claims.find(|claimed| claimed.drive.is_some_and(|(id, _)| id == drive)).map(|claimed| claimed.path)
     }
     fn stop(self) {
         self.member.shard().send(ToShard::Stop);
@@ -107,28 +143,85 @@ fn add_reports_the_store_error_and_a_failed_drive_can_be_added_again() {
 #[test]
 fn drive_missing_at_startup_is_mounted_when_it_appears() {
     let shard = start(vec![DriveState::Failed(Failure::TableLost(3))]);
-    let path = shard.dir.path().join("drive");
-    let (member, at) = (shard.member.clone(), path.clone());
-    let opener = std::thread::spawn(move || mount_with_retry(&member, &at, Duration::from_millis(20)));
-    let until = |expected: &str| {
-        let deadline = Instant::now() + Duration::from_secs(10);
-        loop {
-            let missing = shard.member.mounts.missing();
-            if missing.iter().any(|m| m.path == path && m.error.contains(expected)) {
-                return;
-            }
-            assert!(Instant::now() < deadline, "{expected}: {missing:?}");
-            std::thread::sleep(Duration::from_millis(1));
-        }
-    };
-    until("No such file");
-    std::fs::write(&path, [0; 8192]).unwrap();
-    until("has 8192 bytes, less than the 131072");
-    std::fs::remove_file(&path).unwrap();
-    format(&path, &format_options()).unwrap();
-    // The store rejects the first mount, and the next one succeeds.
-    opener.join().unwrap();
-    assert!(shard.member.mounts.missing().is_empty());
+    let mut search = shard.search(&["drive"]);
+    assert!(shard.errors()[0].contains("No such file"), "{:?}", shard.errors());
+    let path = shard.drive();
+    search.attempt(&shard.member);
+    assert!(matches!(&shard.errors()[..], [error] if error.contains("page 3")), "{:?}", shard.errors());
+    search.attempt(&shard.member);
+    assert!(search.is_done() && shard.errors().is_empty());
     assert!(shard.add(&path).unwrap_err().contains("already in use by this blockd"));
     shard.stop();
+}
+
+#[test]
+fn renamed_drives_are_found_and_a_foreign_disk_at_an_old_path_is_left_alone() {
+    let shard = start(vec![]);
+    let drives = [shard.known_drive("sdb"), shard.known_drive("sdc")];
+    shard.member.state.add_resolved_path(&shard.path("sdb")).unwrap();
+    shard.rename("sdc", "sdd");
+    shard.rename("sdb", "sdc");
+    std::fs::write(shard.path("sdb"), vec![7; 1 << 20]).unwrap();
+    assert!(shard.search(&["sdb"]).is_done() && shard.errors().is_empty(), "{:?}", shard.errors());
+    for (drive, name) in drives.into_iter().zip(["sdc", "sdd"]) {
+        assert_eq!(shard.mounted_at(drive), Some(shard.path(name)));
+        assert_eq!(shard.member.state.drives().unwrap()[&drive], shard.path(name));
+    }
+    assert!(std::fs::read(shard.path("sdb")).unwrap() == vec![7; 1 << 20]);
+    shard.stop();
+}
+
+#[test]
+fn a_missing_drive_counts_as_failed_and_no_error_suggests_formatting() {
+    let shard = start(vec![]);
+    let drive = shard.known_drive("sdb");
+    for name in ["sdb", "sdc"] {
+        std::fs::write(shard.path(name), vec![7; 1 << 20]).unwrap();
+    }
+    shard.search(&["sdc"]);
+    let errors = shard.errors();
+    assert!(
+        errors[0].contains("blockd.toml") && errors[1].contains("no disk holds this drive"),
+        "{errors:?}"
+    );
+    assert!(errors.iter().all(|error| !error.contains("format") && !error.contains("--force")), "{errors:?}");
+    assert!(shard.member.state.has_failed(&drive.to_string()).unwrap());
+    shard.stop();
+}
+
+#[test]
+fn neither_of_two_copies_is_mounted_until_the_operator_chooses() {
+    let shard = start(vec![]);
+    let drive = shard.known_drive("sdb");
+    shard.rename("sdb", "sdc");
+    shard.copy("sdc", "sdd");
+    let mut search = shard.search(&[]);
+    assert_eq!(shard.mounted_at(drive), None);
+    assert!(
+        ["copies", "/sdc", "/sdd"].iter().all(|text| shard.errors()[0].contains(text)),
+        "{:?}",
+        shard.errors()
+    );
+    shard.add(&shard.path("sdd")).unwrap();
+    search.attempt(&shard.member);
+    assert!(search.is_done() && shard.errors().is_empty());
+    assert!(shard.add(&shard.path("sdc")).unwrap_err().contains("one of them is a copy"));
+    assert_eq!(shard.member.state.drives().unwrap()[&drive], shard.path("sdd"));
+    shard.stop();
+}
+
+#[test]
+fn a_file_at_its_last_path_is_mounted_unless_a_copy_is_newer() {
+    for copy_is_newer in [false, true] {
+        let shard = start(vec![]);
+        let drive = shard.known_drive("drive");
+        shard.copy("drive", "copy");
+        let copy = std::fs::File::options().read(true).write(true).open(shard.path("copy")).unwrap();
+        let mut superblock = blockd::tools::format::read_superblock(&copy).unwrap().unwrap();
+        superblock.sequence += u64::from(copy_is_newer);
+        std::os::unix::fs::FileExt::write_all_at(&copy, superblock.encode().bytes(), 0).unwrap();
+        shard.search(&[]);
+        assert_eq!(shard.mounted_at(drive), (!copy_is_newer).then(|| shard.path("drive")));
+        shard.stop();
+    }
 }

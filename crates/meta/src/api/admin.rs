@@ -59,6 +59,8 @@ pub enum AdminRequest {
     NodeDrain { node: String, drain: bool },
     /// Removes a node that is down and empty.
     NodeRemove { node: String },
+    /// Lets a host with a new state directory register as a node that is down.
+    NodeReadmit { node: String },
     /// Reports how stopping the node would affect volumes. Changes nothing.
     NodeOkToStop { node: String },
     /// Adds a drive to a node.

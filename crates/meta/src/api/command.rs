@@ -224,6 +224,7 @@ pub enum Op {
         address: String,
         /// Random ID from the state directory. A different ID means a different machine.
         identity: u128,
+        /// 0 if the state directory is new, and takes its first process number from the response.
         process: ProcessNumber,
     },
 
@@ -414,6 +415,8 @@ pub enum Op {
     Migrate { volume: VolumeId, to: Option<NodeId>, force: Option<String> },
     /// Detaches a session cleanly and reserves the volume for node `to`.
     HandOver { branch: BranchId, epoch: Epoch, to: NodeId },
+    /// Releases a node that is down from its state directory, so that a reinstalled host can register as it.
+    NodeReadmit { node: NodeId },
 }
 
 impl Op {
@@ -450,7 +453,7 @@ impl Op {
             Op::CorruptionReported { .. } | Op::SettingSet { setting: Setting::Scrub(_) } => 11,
             // Since format 13, `Place` can reassign existing members, and `Adopt` always skips generations.
             Op::Place { .. } | Op::Adopt { .. } => 13,
-            Op::Inventory { .. } => 19,
+            Op::Inventory { .. } | Op::NodeReadmit { .. } => 19,
             Op::Discard { .. } | Op::DriveLost { .. } | Op::NodeRejoin { .. } => 11,
             Op::LossAcceptanceExpired { .. } => 12,
             // Since format 17 the command lists the branches.

@@ -112,6 +112,8 @@ pub enum AdminRefusal {
     PlacementOutdated,
     /// The leader changed, and the request may or may not have been executed.
     OutcomeUnknown,
+    /// The node cannot be readmitted, because a host at `address` is running as it.
+    ReadmitWhileUp { name: String, address: String },
     /// The node is registered with a different state directory, or with a newer process.
     NodeIdentityMismatch {
         name: String,
@@ -229,6 +231,7 @@ impl AdminRefusal {
             AdminRefusal::ClusterMismatch { .. } => 1108,
             AdminRefusal::ControlVersionMismatch { .. } => 1109,
             AdminRefusal::DriveRemoved { .. } => 1110,
+            AdminRefusal::ReadmitWhileUp { .. } => 1168,
             AdminRefusal::SealBusy { .. } => 1401,
             AdminRefusal::SealAborted { .. } => 1402,
             AdminRefusal::GroupNotReady { .. } => 1403,
@@ -298,6 +301,7 @@ impl AdminRefusal {
             | AdminRefusal::NotDrained { .. }
             | AdminRefusal::HoldsSessions { .. }
             | AdminRefusal::NodeUp { .. }
+            | AdminRefusal::ReadmitWhileUp { .. }
             | AdminRefusal::RolledBackDrive { .. }
             | AdminRefusal::Attached { .. }
             | AdminRefusal::InUse { .. }

@@ -30,6 +30,7 @@ impl AdminRefusal {
             AdminRefusal::HoldsSessions { name, sessions } => {
                 format!("Cannot remove node {name}: it holds {}", counted(sessions, "session"))
             }
+            AdminRefusal::ReadmitWhileUp { name, .. } => format!("Cannot readmit node {name}: it is up"),
             AdminRefusal::NodeUp { name } => format!("Cannot remove node {name}: it is up"),
             AdminRefusal::DriveOnOtherNode { drive, name, .. } => {
                 format!("Drive {drive} belongs to node {name}")
@@ -174,6 +175,9 @@ impl AdminRefusal {
             AdminRefusal::HoldsReplicas { .. } => "removing it would reduce redundancy".into(),
             AdminRefusal::NotDrained { .. } => "it must be drained first".into(),
             AdminRefusal::HoldsSessions { .. } => "volumes are attached on the node".into(),
+            AdminRefusal::ReadmitWhileUp { address, .. } => {
+                format!("the host at {address} is running as this node")
+            }
             AdminRefusal::NodeUp { .. } => "a running node would keep serving after its removal".into(),
             AdminRefusal::DriveOnOtherNode { .. } => "drives cannot move between nodes".into(),
             AdminRefusal::DriveRemoved { .. } => "its replicas were moved to other drives".into(),
@@ -328,6 +332,9 @@ impl AdminRefusal {
                 format!("blockctl {} drain {name}", noun.as_str())
             }
             AdminRefusal::HoldsSessions { .. } => "move or stop the guests".into(),
+            AdminRefusal::ReadmitWhileUp { .. } => {
+                "stop blockd on that host, or give the new host another name".into()
+            }
             AdminRefusal::NodeUp { .. } => "stop blockd on the node, then remove the node".into(),
             AdminRefusal::DriveOnOtherNode { .. } => {
                 "return the drive to that node, or reformat it with --force".into()
@@ -336,9 +343,13 @@ impl AdminRefusal {
             AdminRefusal::RolledBackDrive { drive } => {
                 format!("blockctl drive add PATH, drive drain {drive}, then drive remove {drive}")
             }
-            AdminRefusal::NodeIdentityMismatch { node, .. } => format!(
-                "remove node_id = {} from its blockd.toml and join with a token, or restore its state_dir",
-                node.0
+            AdminRefusal::NodeIdentityMismatch { up: true, .. } => {
+                "to join as a new node, start blockd with another name, no node_id and an empty state_dir"
+                    .into()
+            }
+            AdminRefusal::NodeIdentityMismatch { name, .. } => format!(
+                "if this host replaces node {name}, run blockctl node readmit {name} and start blockd with an \
+                 empty state_dir. Otherwise give it another name and no node_id"
             ),
             AdminRefusal::ClusterMismatch { cluster, .. } => {
                 format!(

@@ -194,6 +194,8 @@ pub struct DriveView {
     pub capacity: u64,
     /// The space used, as last reported.
     pub used: u64,
+    /// The bytes that were added to the device after it was formatted, as last reported.
+    pub grown_by: u64,
     /// The number of replicas on the drive.
     pub replicas: u64,
     /// The number of branches with a replica on the drive.

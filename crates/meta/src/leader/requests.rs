@@ -48,7 +48,8 @@ impl Service {
         let MetaRequest::Heartbeat { node, process, drives, reachable, sessions } = request else {
             unreachable!("the caller matched the variant")
         };
-        if node != from || !state.nodes().contains_key(&node) {
+        // A superseded process reacts by registering again, and that refusal tells its operator the reason.
+        if node != from || state.nodes().get(&node).is_none_or(|row| process < row.process) {
             return MetaResponse::Refused(MetaRefusal::UnknownNode);
         }
         let missing = drives.iter().any(|d| state.may_be_added_since(d.drive));
@@ -254,9 +255,9 @@ impl Service {
             AdminRequest::NodeRegister { node, zone, address, identity, process } => {
                 command(Op::NodeRegister { node, zone, address, identity, process })
             }
-            AdminRequest::NodeDrain { .. } | AdminRequest::NodeRemove { .. } => {
-                command(node_command(state, request)?)
-            }
+            AdminRequest::NodeDrain { .. }
+            | AdminRequest::NodeRemove { .. }
+            | AdminRequest::NodeReadmit { .. } => command(node_command(state, request)?),
             AdminRequest::DriveAdd { .. }
             | AdminRequest::DriveRetire { .. }
             | AdminRequest::DriveRemove { .. } => command(drive_command(request)),
@@ -486,6 +487,7 @@ fn node_command(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRef
         AdminRequest::NodeDrain { node, drain } => {
             Ok(Op::NodeDrain { node: find_node(state, &node)?, drain })
         }
+        AdminRequest::NodeReadmit { node } => Ok(Op::NodeReadmit { node: find_node(state, &node)? }),
         AdminRequest::NodeRemove { node } => Ok(Op::NodeRemove { node: find_node(state, &node)? }),
         _ => unreachable!("the caller matched the variant"),
     }

@@ -48,6 +48,7 @@ pub enum EventKind {
     SettingChanged { key: String, value: String },
     NodeAdded { name: String },
     NodeRemoved { name: String },
+    NodeReadmitted { name: String },
     NodeDown { name: String, cause: DownCause },
     NodeUp { name: String, down_ms: u64 },
     NodeDrain { name: String, drain: bool },
@@ -111,6 +112,7 @@ impl EventKind {
             EventKind::SettingChanged { .. } => "SettingChanged",
             EventKind::NodeAdded { .. } => "NodeAdded",
             EventKind::NodeRemoved { .. } => "NodeRemoved",
+            EventKind::NodeReadmitted { .. } => "NodeReadmitted",
             EventKind::NodeDown { .. } => "NodeDown",
             EventKind::NodeUp { .. } => "NodeUp",
             EventKind::NodeDrain { .. } => "NodeDrain",
@@ -205,6 +207,9 @@ impl fmt::Display for EventKind {
             EventKind::SettingChanged { key, value } => write!(f, "Set {key} to {value}"),
             EventKind::NodeAdded { name } => write!(f, "Added node {name}"),
             EventKind::NodeRemoved { name } => write!(f, "Removed node {name}"),
+            EventKind::NodeReadmitted { name } => {
+                write!(f, "Node {name} may rejoin with a new state directory")
+            }
             EventKind::NodeDown { name, cause: DownCause::NoHeartbeat } => {
                 write!(f, "Node {name} is down: no heartbeat")
             }

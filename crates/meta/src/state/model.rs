@@ -75,7 +75,8 @@ pub struct Node {
     pub zone: String,
     /// Data network address, as `host:port`.
     pub address: String,
-    /// Random ID stored in the node's state directory. 0 until a process has registered as this node.
+    /// Random ID stored in the node's state directory. 0 until a process has registered as this node, and
+    /// again after the node was readmitted.
     pub identity: u128,
     /// The newest known blockd process on the node. The number increases with every restart.
     pub process: ProcessNumber,

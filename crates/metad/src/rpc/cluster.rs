@@ -60,17 +60,6 @@ pub fn refused(refusal: &AdminRefusal) -> Status {
     api::error::status(code, &detail)
 }
 
-pub fn register_response(
-    node: NodeId,
-    name: String,
-    cluster: ClusterId,
-    leadership: &Leadership,
-) -> v1::RegisterResponse {
-    let metrics = leadership.metrics();
-    let metad = metrics.membership_config.membership().nodes().map(|(_, n)| n.addr.clone()).collect();
-    v1::RegisterResponse { node: node.0, name, cluster: cluster.0.to_be_bytes().to_vec(), metad }
-}
-
 /// Converts an optional protobuf string, which is empty if unset.
 fn non_empty(text: String) -> Option<String> {
     (!text.is_empty()).then_some(text)
@@ -341,6 +330,11 @@ impl ClusterService for ClusterRpc {
     async fn remove_node(&self, request: Request<v1::RemoveNodeRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
         self.perform(&args.request_id, AdminRequest::NodeRemove { node: args.node }).await
+    }
+
+    async fn readmit_node(&self, request: Request<v1::ReadmitNodeRequest>) -> RpcResult<Done> {
+        let args = request.into_inner();
+        self.perform(&args.request_id, AdminRequest::NodeReadmit { node: args.node }).await
     }
 
     async fn check_stop(&self, request: Request<v1::CheckStopRequest>) -> RpcResult<v1::StopCheck> {

@@ -131,6 +131,7 @@ pub fn drive(view: DriveView) -> v1::Drive {
         down_since_ms: view.down_since_ms,
         capacity: view.capacity,
         used: view.used,
+        grown_by: view.grown_by,
         replicas: view.replicas,
         volumes: view.volumes,
         bad_blocks: view.bad_blocks,

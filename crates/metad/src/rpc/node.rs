@@ -1,12 +1,15 @@
 //! Implements `NodeService`, the API that blockd uses. `node.proto` documents the calls.
 
 use super::claims::Claims;
-use super::cluster::{refused, register_response};
+use super::cluster::refused;
 use super::convert::parse_id;
 use super::leadership::Leadership;
 use crate::driver::{Driver, ShuttingDown};
 use api::v1::node_service_server::NodeService;
-use api::v1::{NodeRequest, NodeResponse, RegisterRequest, RegisterResponse, WatchEvent, WatchRequest};
+use api::v1::{
+    DriveIds, NodeRequest, NodeResponse, RegisterDrive, RegisterRequest, RegisterResponse, WatchEvent,
+    WatchRequest,
+};
 use meta::{AdminRefusal, AdminRequest, AdminResponse};
 use proto::control::{CONTROL_VERSION, MetaRequest, MetaResponse};
 use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
@@ -60,6 +63,29 @@ fn is_read(request: &MetaRequest) -> bool {
             | MetaRequest::Snapshot { .. }
             | MetaRequest::Volumes { .. }
     )
+}
+
+fn register_response(
+    state: &meta::MetaState,
+    node: NodeId,
+    cluster: ClusterId,
+    metad: Vec<String>,
+) -> RegisterResponse {
+    let drives = state.drives().iter().filter(|(_, drive)| drive.node == node);
+    RegisterResponse {
+        node: node.0,
+        name: state.node_name(node),
+        cluster: cluster.0.to_be_bytes().to_vec(),
+        metad,
+        process: state.nodes().get(&node).map_or(0, |row| row.process.0),
+        drives: drives
+            .map(|(id, drive)| RegisterDrive {
+                drive: id.0,
+                capacity: drive.capacity,
+                path: drive.path.clone(),
+            })
+            .collect(),
+    }
 }
 
 impl NodeRpc {
@@ -148,8 +174,20 @@ impl NodeService for NodeRpc {
             })
             .await?;
         }
-        let name = self.driver.read(move |s| s.node_name(node)).await.map_err(shutting_down)?;
-        Ok(Response::new(register_response(node, name, cluster, &self.leadership)))
+        let metad = self.leadership.member_addresses();
+        let response = self.driver.read(move |state| register_response(state, node, cluster, metad));
+        Ok(Response::new(response.await.map_err(shutting_down)?))
+    }
+
+    async fn removed_drives(&self, request: Request<DriveIds>) -> Result<Response<DriveIds>, Status> {
+        // A removal is permanent, so even outdated state gives no wrong answer.
+        self.leadership.check()?;
+        let mut drives = request.into_inner().drives;
+        let removed = self.driver.read(move |state| {
+            drives.retain(|id| state.was_removed(DriveId(*id)));
+            DriveIds { drives }
+        });
+        Ok(Response::new(removed.await.map_err(shutting_down)?))
     }
 
     async fn call(&self, request: Request<NodeRequest>) -> Result<Response<NodeResponse>, Status> {
@@ -162,7 +200,9 @@ impl NodeService for NodeRpc {
         } else {
             self.leadership.check()?;
         }
+        let mut metad = Vec::new();
         if let MetaRequest::Heartbeat { node, .. } = request {
+            metad = self.leadership.member_addresses();
             self.driver.report_clock(node, call.wall_ms);
         }
         let result =
@@ -171,7 +211,7 @@ impl NodeService for NodeRpc {
             self.leadership.check()?;
         }
         let response = postcard::to_stdvec(&result).expect("writing to a vector does not fail");
-        Ok(Response::new(NodeResponse { response }))
+        Ok(Response::new(NodeResponse { response, metad }))
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchEvent, Status>> + Send>>;

@@ -436,6 +436,7 @@ impl Drive {
             serving,
             capacity: mount.capacity,
             used: 0,
+            grown_by: 0,
             free_replica_slots: u32::MAX,
             path: self.params.path.clone(),
             in_doubt,

@@ -142,7 +142,9 @@ impl Drives {
         let retried = self.all.iter().position(|drive| drive.failed_to_mount(&params.path));
         let index = DriveIndex(retried.unwrap_or(self.all.len()));
         self.by_handle.insert(params.handle, index);
+        let settings = params.settings;
         let drive = Drive::new(now, index, params, store);
+        drive.send(outbox, store::Event::Device(settings));
         drive.send(outbox, store::Event::FullThreshold { percent: self.full_percent });
         if retried.is_some() {
             let previous = std::mem::replace(&mut self[index], drive);

@@ -98,6 +98,28 @@ fn failed_drive_added_again_waits_for_confirmation() {
     assert_replicas_equal(&cluster, branch, &[1, 2, 3]);
 }
 
+#[test]
+fn drive_whose_io_hangs_is_failed_while_its_node_keeps_serving() {
+    let (mut cluster, _) = with_guest(3, 1);
+    let mut load = Load::start(&mut cluster, 1, 1, 100, Span::millis(300));
+    (cluster.host(1).io_hangs, cluster.host(1).expects_drive_failure) = (true, true);
+    load.run(&mut cluster, Span::secs(10));
+    assert_eq!(drive_state(&cluster, 1, 0), Some(DriveState::Failed(Failure::Hung { seconds: 8 })));
+    assert!(cluster.node(1).drives()[0].failed, "metad learns of the failure");
+    load.drain(&mut cluster);
+    load.check(&mut cluster, 1, 1);
+}
+
+#[test]
+fn drive_whose_io_hangs_during_the_mount_is_failed() {
+    let mut cluster = Cluster::new(3);
+    cluster.kill(2);
+    (cluster.host(2).io_hangs, cluster.host(2).expects_drive_failure) = (true, true);
+    cluster.start(2);
+    cluster.run(Span::secs(10));
+    assert_eq!(drive_state(&cluster, 2, 0), Some(DriveState::Failed(Failure::Hung { seconds: 8 })));
+}
+
 /// The disk was unplugged, and lost its cache, while no process was running.
 #[test]
 fn disk_unplugged_between_two_processes_waits_for_confirmation() {

@@ -95,6 +95,9 @@ pub struct DriveStatus {
     pub capacity: u64,
     /// The space used by data, in bytes.
     pub used: u64,
+    /// The bytes that were added to the device after it was formatted, and that the drive cannot use. The I/O
+    /// layer fills this in, because only it sees the device's current size.
+    pub grown_by: u64,
     /// The number of additional replicas that the drive can store records for.
     pub free_replica_slots: u32,
     /// The device or file path, for display.

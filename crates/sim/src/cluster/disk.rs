@@ -122,7 +122,7 @@ impl Disk {
             IoOp::Write { pieces, .. } => {
                 (self.latency.write.0, pieces.iter().map(|p| p.blocks() as u64).sum())
             }
-            IoOp::Flush => (self.latency.flush.0, 0),
+            IoOp::Flush | IoOp::Discard { .. } => (self.latency.flush.0, 0),
         };
         let large = matches!(op, IoOp::Write { .. }) && blocks >= LARGE_WRITE_BLOCKS;
         let flushes = matches!(op, IoOp::Flush);

@@ -6,10 +6,12 @@ use crate::world::{Phase, Scheduled, World, boot_id};
 use node::event::DriveParams;
 use node::{Event, Node, NodeParams};
 use proto::{DriveId, MountId, ProcessNumber, Span};
-use store::event::Failure;
+use store::event::{DeviceSettings, Failure};
 
 /// The probability, per mille, that the first process after a power loss is killed soon after it starts.
 const EARLY_CRASH_PERMILLE: u64 = 250;
+/// The daemon's default. No simulated drive is that slow, so a timeout counts as a spurious failure.
+const IO_TIMEOUT: Span = Span::secs(60);
 
 impl World {
     /// Starts blockd on a host, after booting the machine if it has no power.
@@ -59,6 +61,7 @@ impl World {
                 mount_id: d.mount_id,
                 previously_failed: d.failed,
                 disk_sequence: 0,
+                settings: DeviceSettings { io_timeout: IO_TIMEOUT, discard: self.scenario.discard },
             });
         }
         let mut lost = self.metad.drives_of(self.hosts[host].id);

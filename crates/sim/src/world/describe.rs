@@ -90,6 +90,7 @@ pub fn effect_code(e: &Effect) -> u64 {
                 IoOp::Read { offset, .. } => (1, *offset),
                 IoOp::Write { offset, .. } => (2, *offset),
                 IoOp::Flush => (3, 0),
+                IoOp::Discard { offset, .. } => (15, *offset),
             };
             kind << 60 ^ io.0 << 40 ^ offset
         }

@@ -1,7 +1,9 @@
-//! Work that the store does on its own: freeing the space of deleted snapshots, and finding and reporting
-//! corruption.
+//! Work that the store does on its own: freeing the space of deleted snapshots, discarding freed space,
+//! finding and reporting corruption, and detecting hung I/O.
 
 pub mod bad_blocks;
+pub mod discard;
 pub mod gc;
 pub mod merge;
 pub mod scrub;
+pub mod watchdog;

@@ -160,7 +160,7 @@ impl Recovery {
     ) -> Result<Progress, Failure> {
         let bytes = match result {
             IoResult::Read(bytes) => bytes,
-            IoResult::Written | IoResult::Flushed => Payload::empty(),
+            IoResult::Written | IoResult::Flushed | IoResult::Discarded => Payload::empty(),
             IoResult::Failed(errno) => {
                 return self.on_io_error(cx, offset, errno).map(|()| Progress::Pending);
             }

@@ -163,7 +163,8 @@ impl Allocator {
         self.active_reservations(now).map(|reservation| reservation.extents).sum()
     }
 
-    fn available_to_guests(&self, cx: &Context) -> u64 {
+    /// Returns the number of free extents that are neither promised nor withheld from guests.
+    pub fn available_to_guests(&self, cx: &Context) -> u64 {
         free_extents(cx.disk()).saturating_sub(self.committed(cx.now) + self.headroom(cx.disk()))
     }
 

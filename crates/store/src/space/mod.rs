@@ -4,4 +4,5 @@ pub mod allocator;
 pub mod markers;
 pub mod reclaim;
 pub mod table;
+pub mod undiscarded;
 pub mod usage;

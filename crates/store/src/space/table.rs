@@ -14,9 +14,11 @@
 
 use crate::format::page::States;
 use crate::ids::{PhysicalExtent, ReplicaIndex};
+use crate::space::undiscarded::Undiscarded;
 use proto::{Epoch, Generation, Map, Version};
 use slab::Slab;
 use std::collections::VecDeque;
+use std::ops::Range;
 
 /// The allocation state of a physical extent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -130,6 +132,9 @@ pub struct Table {
     /// Free extents that must not be allocated, and the batch that the journal's tail must reach to release
     /// them. See [`Table::quarantine`].
     quarantined: (Vec<PhysicalExtent>, u64),
+    undiscarded: Undiscarded,
+    /// The number of free extents that cannot be allocated because their discard is in flight.
+    discarding: u32,
 }
 
 fn marker_key(marker: PhysicalExtent) -> usize {
@@ -152,6 +157,7 @@ impl Table {
             count: extents,
             segments: vec![None; n.div_ceil(SEGMENT)],
             free: vec![0; n.div_ceil(64)],
+            undiscarded: Undiscarded::new(extents),
             ..Table::default()
         }
     }
@@ -225,9 +231,11 @@ impl Table {
     pub fn free_count(&self) -> u32 {
         self.free_count
     }
-    /// Returns the number of extents that can be allocated now or after the next flush.
+    /// Returns the number of extents that can be allocated now, or after the next flush or discard.
     pub fn free_soon(&self) -> u32 {
-        self.free_count + u32::try_from(self.freed.len()).expect("bounded by the extent count")
+        self.free_count
+            + self.discarding
+            + u32::try_from(self.freed.len()).expect("bounded by the extent count")
     }
 
     /// Builds the free list after replay from all extents without an owner.
@@ -264,6 +272,7 @@ impl Table {
         extents.retain(|physical| self.free[physical.index() / 64] >> (physical.0 % 64) & 1 == 1);
         for physical in &extents {
             self.free[physical.index() / 64] &= !(1 << (physical.0 % 64));
+            self.undiscarded.remove(*physical);
         }
         self.free_count -= u32::try_from(extents.len()).expect("bounded by the extent count");
         self.quarantined = (extents, until);
@@ -282,7 +291,43 @@ impl Table {
     pub fn used_extents(&self) -> impl Iterator<Item = PhysicalExtent> + use<> {
         (0..(self.high_water * 64).min(self.count as usize)).map(PhysicalExtent::new)
     }
+    pub fn undiscarded(&self) -> &Undiscarded {
+        &self.undiscarded
+    }
+    pub fn undiscarded_mut(&mut self) -> &mut Undiscarded {
+        &mut self.undiscarded
+    }
+    /// Treats the free ones among the first `extents` extents as undiscarded. A mount calls it, because the
+    /// drive does not record which discards earlier mounts have completed.
+    pub fn assume_undiscarded(&mut self, extents: usize) {
+        self.undiscarded.insert_all(&self.free[..extents.div_ceil(64).min(self.free.len())]);
+    }
+    /// Withholds up to `limit` adjacent extents that are due for a discard from allocation, and returns them.
+    pub fn begin_discard(&mut self, limit: u32) -> Option<Range<u32>> {
+        let extents = self.undiscarded.take_run(limit)?;
+        for extent in extents.clone() {
+            let word = &mut self.free[extent as usize / 64];
+            assert!(*word >> (extent % 64) & 1 == 1, "extent {extent} is discarded but not free");
+            *word &= !(1 << (extent % 64));
+        }
+        self.free_count -= extents.end - extents.start;
+        self.discarding += extents.end - extents.start;
+        Some(extents)
+    }
+    /// Makes the extents of a completed discard allocatable again.
+    pub fn end_discard(&mut self, extents: Range<u32>) {
+        self.discarding -= extents.end - extents.start;
+        for physical in extents.map(PhysicalExtent) {
+            self.put_free(physical);
+            self.undiscarded.remove(physical);
+        }
+    }
+    /// Returns the number of extents whose discard is in flight.
+    pub fn discarding_count(&self) -> u32 {
+        self.discarding
+    }
     fn put_free(&mut self, physical: PhysicalExtent) {
+        self.undiscarded.insert(physical);
         self.free[physical.index() / 64] |= 1 << (physical.0 % 64);
         self.free_count += 1;
         let segment = &mut self.segments[physical.index() / SEGMENT];
@@ -322,6 +367,7 @@ impl Table {
         self.cursor = at;
         self.free_count -= 1;
         let physical = PhysicalExtent::new(at * 64 + bit as usize);
+        self.undiscarded.remove(physical);
         *self.get_mut(physical) = TableEntry {
             replica,
             generation,

@@ -23,6 +23,8 @@ pub struct Bench {
     pub checks: bool,
     /// While set, no I/O completes.
     pub stalls: bool,
+    /// While this is `Some`, flushes are collected here instead of being submitted.
+    pub held_flushes: Option<Vec<store::IoId>>,
     boot: u8,
     mounts: u64,
     seen: Vec<Effect>,
@@ -48,6 +50,7 @@ impl Bench {
             now: Time(1),
             checks: true,
             stalls: false,
+            held_flushes: None,
             boot: 1,
             mounts: 1,
             seen: Vec::new(),
@@ -68,7 +71,10 @@ impl Bench {
         loop {
             while let Some(e) = self.store.poll() {
                 match e {
-                    Effect::Io { io, op } => self.medium.submit(io, op),
+                    Effect::Io { io, op } => match (&mut self.held_flushes, op) {
+                        (Some(held), store::IoOp::Flush) => held.push(io),
+                        (_, op) => self.medium.submit(io, op),
+                    },
                     other => self.seen.push(other),
                 }
             }

@@ -7,6 +7,7 @@ mod bad_blocks;
 mod bench;
 #[path = "../common/mod.rs"]
 mod common;
+mod device;
 mod markers;
 mod merges;
 mod retention;

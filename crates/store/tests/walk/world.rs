@@ -9,6 +9,7 @@ use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use store::event::FetchedExtent;
+use store::event::{DeviceSettings, DiscardPolicy};
 use store::medium::Medium;
 use store::view::BlockView;
 use store::{Bugs, Effect, Event, IoId, MountParams, Source, Store};
@@ -603,7 +604,12 @@ impl World {
         self.event(Event::IterationEnd)
     }
     pub fn confirm(&mut self) -> Result<(), String> {
-        if self.store.is_serving() { Ok(()) } else { self.event(Event::Confirmed) }
+        if self.store.is_serving() {
+            return Ok(());
+        }
+        self.event(Event::Confirmed)?;
+        let discard = DiscardPolicy { bytes_per_sec: std::num::NonZeroU64::MAX, delay: Span::micros(100) };
+        self.event(Event::Device(DeviceSettings { io_timeout: Span(0), discard: Some(discard) }))
     }
     /// Seals the current generation if all writes are acknowledged and flushed, and usually retains it.
     fn seal(&mut self) {

@@ -49,6 +49,7 @@ impl Service {
         self.volume_checks(&totals, &mut checks);
         self.node_checks(state, &conditions, &mut checks);
         self.drive_checks(state, &conditions, &mut checks);
+        self.growth_checks(state, &mut checks);
         self.clock_check(&mut checks);
         self.run_checks(state, &mut checks);
         let space: Vec<(u64, u64)> = state.drives().keys().map(|d| self.space(state, *d)).collect();
@@ -201,6 +202,23 @@ impl Service {
         }
     }
 
+    /// Adds a check for each drive whose device has been enlarged.
+    fn growth_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
+        for (id, drive) in state.drives().iter().filter(|(id, _)| self.grown_by(state, **id) > 0) {
+            let (node, unused) = (state.node_name(drive.node), format_size(self.grown_by(state, *id)));
+            checks.push(HealthCheck {
+                health: Health::Warn,
+                code: "DRIVE_GROWN".into(),
+                message: format!(
+                    "Drive {id} on node {node} does not use the {unused} that were added to its device"
+                ),
+                since_ms: None,
+                action: "to use the space, reformat the drive as blockctl explain DRIVE_GROWN describes"
+                    .into(),
+            });
+        }
+    }
+
     /// Adds at most one check per drive, for its most serious problem.
     fn drive_checks(&self, state: &MetaState, conditions: &DriveConditions, checks: &mut Vec<HealthCheck>) {
         for (id, drive) in state.drives() {
@@ -224,7 +242,7 @@ impl Service {
                     "has failed".to_owned(),
                     self.capacity_to_evacuate(state, conditions, &BTreeSet::from([*id])).describe(
                         format!("its replicas are rebuilt on other drives{when}"),
-                        "repair the drive",
+                        "replace the drive (blockctl drive add, drain and remove)",
                     ),
                 ))
             } else if let Some((fill, since)) = drive.fill {

@@ -122,6 +122,11 @@ impl Service {
         self.liveness.space(drive.node, id).unwrap_or((drive.capacity, 0))
     }
 
+    /// Returns the bytes that were added to a drive's device after it was formatted, as last reported.
+    pub(crate) fn grown_by(&self, state: &MetaState, id: DriveId) -> u64 {
+        self.liveness.drive(state.drives()[&id].node, id).map_or(0, |status| status.grown_by)
+    }
+
     pub(crate) fn drive_view(&self, state: &MetaState, id: DriveId) -> DriveView {
         let drive = &state.drives()[&id];
         let node = state.nodes().get(&drive.node);
@@ -147,6 +152,7 @@ impl Service {
             down_since_ms,
             capacity,
             used,
+            grown_by: self.grown_by(state, id),
             replicas: state.replicas_on(id),
             volumes: state.index.uses.get(&id).map_or(0, |u| u32::try_from(u.len()).unwrap_or(u32::MAX)),
             bad_blocks: self.bad_blocks_on(state, id).iter().map(|d| u64::from(d.blocks)).sum(),
@@ -277,7 +283,7 @@ impl Service {
             let capacity = self.capacity_without(state, &conditions, &lost, &BTreeSet::from([branch]));
             let instead = match (fault, known) {
                 (Fault::Leaving, _) => "cancel the drain".to_owned(),
-                (_, Some(d)) if d.down.is_some() => "repair the drive".to_owned(),
+                (_, Some(d)) if d.down.is_some() => "replace the drive".to_owned(),
                 (_, Some(_)) => format!("start {}", state.node_name(node)),
                 (_, None) => "start the nodes that are down".to_owned(),
             };

@@ -47,6 +47,7 @@ impl MetaState {
             | Op::NodeRegister { .. }
             | Op::NodeDrain { .. }
             | Op::NodeRemove { .. }
+            | Op::NodeReadmit { .. }
             | Op::NodeDown { .. }
             | Op::NodeUp { .. } => self.dispatch_node(at, op),
             Op::DriveAdd { .. }

@@ -22,6 +22,9 @@ use std::collections::BTreeMap;
 
 /// The number of mounts remembered per drive, to recognize delayed messages from earlier mounts.
 const MOUNTS_MAX: usize = 256;
+/// A readmitted node's process numbers continue above the next multiple of this. The old host may have started
+/// processes that metad never saw, and must not catch up with the new host by restarting.
+const READMIT_PROCESS_STEP: u64 = 1_000_000;
 
 impl MetaState {
     pub(crate) fn apply_cluster_init(&mut self, at: u64, id: ClusterId, name: &str, token: &str) -> Decision {
@@ -56,6 +59,7 @@ impl MetaState {
                 Response::Admin(self.apply_node_register(*node, zone, address, *identity, *process))
             }
             Op::NodeDrain { node, drain } => Response::Admin(self.apply_node_drain(at, *node, *drain)),
+            Op::NodeReadmit { node } => Response::Admin(self.apply_node_readmit(at, *node)),
             Op::NodeRemove { node } => Response::Admin(self.apply_node_remove(at, *node)),
             Op::NodeDown { node, expected_changes, cause } => {
                 Response::Internal(self.apply_node_down(at, *node, *expected_changes, *cause))
@@ -108,19 +112,12 @@ impl MetaState {
         if !zone.is_empty() {
             check_name(zone)?;
         }
-        let existing = self.index.node_names.get(name).copied();
-        if let Some(id) = existing {
-            let node = self.nodes.get_mut(&id).expect("indexed");
-            // Only the same machine may join again. Identity 0 means that an administrator is adding a new
-            // node.
-            if node.identity != identity || identity == 0 {
+        if let Some(&id) = self.index.node_names.get(name) {
+            // Identity 0 means that an administrator is adding a new node.
+            if identity == 0 {
                 return Err(AdminRefusal::Exists { noun: ObjectKind::Node, name: name.to_owned() });
             }
-            address.clone_into(&mut node.address);
-            zone.clone_into(&mut node.zone);
-            self.mark_dirty(Key::Node(id));
-            self.record_change(Change::Nodes);
-            return Ok(AdminResponse::NodeAdded { node: id, cluster: cluster_id });
+            return self.apply_node_register(id, zone, address, identity, ProcessNumber(0));
         }
         self.header.last_node += 1;
         let id = NodeId(self.header.last_node);
@@ -161,12 +158,10 @@ impl MetaState {
             check_name(zone)?;
         }
         let node = self.nodes.get_mut(&id).ok_or_else(|| no_node(id))?;
-        // A node added by an older release has a placeholder identity. Its real state directory is recognized
-        // by a process number that continues the sequence at the same address.
-        let continues = node.address == address && node.process < process && node.process.0 > 0;
-        // A process that has been replaced by a newer one must not change the address.
-        let late = process < node.process;
-        if late || (node.identity != identity && node.identity != 0 && !continues) {
+        // A process that has been replaced by a newer one must not change the address. Process 0 is joining,
+        // and has no number yet.
+        let late = process.0 > 0 && process < node.process;
+        if late || (node.identity != identity && node.identity != 0) {
             return Err(AdminRefusal::NodeIdentityMismatch {
                 name: node.name.clone(),
                 node: id,
@@ -183,6 +178,23 @@ impl MetaState {
         self.mark_dirty(Key::Node(id));
         self.record_change(Change::Nodes);
         Ok(AdminResponse::NodeAdded { node: id, cluster })
+    }
+
+    /// Lets the next new state directory claim the node. Raising the process number shuts out the old host,
+    /// which may still be running behind a partition.
+    fn apply_node_readmit(&mut self, at: u64, id: NodeId) -> Decision {
+        let node = self.nodes.get_mut(&id).ok_or_else(|| no_node(id))?;
+        let name = node.name.clone();
+        if node.down.is_none() {
+            return Err(AdminRefusal::ReadmitWhileUp { name, address: node.address.clone() });
+        }
+        node.identity = 0;
+        node.process = ProcessNumber((node.process.0 / READMIT_PROCESS_STEP + 1) * READMIT_PROCESS_STEP);
+        node.changes += 1;
+        self.mark_dirty(Key::Node(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::NodeReadmitted { name });
+        Ok(AdminResponse::Done)
     }
 
     pub(crate) fn apply_node_drain(&mut self, at: u64, id: NodeId, drain: bool) -> Decision {

@@ -631,6 +631,7 @@ impl Fleet {
             serving: !node.failed,
             capacity: 1 << 40,
             used: self.used.get(&id).copied().unwrap_or(1 << 30),
+            grown_by: 0,
             free_replica_slots: self.replicas_left,
             path: "p".into(),
             in_doubt: node.in_doubt.clone(),

@@ -312,6 +312,7 @@ fn every_refusal_has_a_unique_code_a_message_a_cause_and_a_remedy() {
         AdminRefusal::TooFewDomains { need: 3, have: 2, nodes: 2, full: 0 },
         AdminRefusal::PlacementOutdated,
         AdminRefusal::OutcomeUnknown,
+        AdminRefusal::ReadmitWhileUp { name: name(), address: "a:1".into() },
         AdminRefusal::NodeIdentityMismatch {
             name: name(),
             node: NodeId(2),

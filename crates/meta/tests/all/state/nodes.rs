@@ -26,11 +26,7 @@ fn a_node_joins_with_the_token_and_is_known_by_its_identity() {
     let b = AdminResponse::NodeAdded { node: NodeId(2), cluster: ClusterId(77) };
     assert_eq!(world.admin(join("b", 2, "secret")), Ok(b.clone()));
     assert_eq!(world.admin(join("b", 2, "secret")), Ok(b), "the same node may join again");
-    assert_eq!(
-        world.admin(join("b", 3, "secret")),
-        err_exists(ObjectKind::Node, "b"),
-        "the name belongs to another identity"
-    );
+    assert_eq!(world.refusal_code(join("b", 3, "secret")), 1107, "the name belongs to another identity");
     assert_eq!(world.admin(join("node-1", 1, "secret")).map(|_| ()), Ok(()));
     assert_eq!(world.state.nodes()[&NodeId(1)].address, "10.9.9.9:1", "rejoining updates the address");
     assert!(world.state.node_down(NodeId(2)), "a node is down until its first heartbeat");
@@ -75,15 +71,35 @@ fn a_node_belongs_to_the_state_directory_that_registered_first() {
     world.down(2);
     assert_eq!(world.admin(register(6, "c:1", 9)), Err(other(false)), "refused even while the owner is down");
     assert_eq!(world.refusal_code(register(6, "a:2", 1)), 1107, "the process number restarted at 1");
-    assert_eq!(
-        world.admin(register(7, "a:2", 2)),
-        Ok(known),
-        "a newer process at the same address may set a new identity"
-    );
+    assert_eq!(world.refusal_code(register(7, "a:2", 2)), 1107, "restarts do not earn a node's identity");
     world.up(2, 2);
-    let late = world.admin(register(7, "a:1", 1));
-    assert_eq!(late.map(drop).map_err(|r| r.code()), Err(1107), "a superseded process is refused");
-    assert_eq!(world.state.nodes()[&node].identity, 7);
+    assert_eq!(world.refusal_code(register(5, "a:1", 1)), 1107, "a superseded process is refused");
+    assert_eq!(world.state.nodes()[&node].identity, 5);
+}
+
+#[test]
+fn a_readmitted_node_passes_to_one_new_state_directory_and_shuts_out_the_old_one() {
+    let mut world = World::with_nodes(1);
+    let node = NodeId(1);
+    let join = |identity| node_add_op("node-1", "new:1", identity, Some("secret"));
+    let old_host = || Op::NodeRegister {
+        node,
+        zone: String::new(),
+        address: "old:1".into(),
+        identity: 1,
+        process: ProcessNumber(500),
+    };
+    assert_eq!(world.refusal_code(Op::NodeReadmit { node }), 1168, "a live host keeps its node");
+    world.down(1);
+    assert_eq!(world.refusal_code(join(8)), 1107, "being down does not release the node");
+    assert_eq!(world.admin(Op::NodeReadmit { node }), Ok(AdminResponse::Done));
+    assert_eq!(world.refusal_code(old_host()), 1107);
+    for _retry in 0..2 {
+        assert_eq!(world.admin(join(8)), Ok(AdminResponse::NodeAdded { node, cluster: ClusterId(77) }));
+    }
+    assert_eq!([world.refusal_code(join(9)), world.refusal_code(old_host())], [1107; 2]);
+    assert_eq!(world.state.nodes()[&node].address, "new:1");
+    assert_eq!(world.state.drives()[&drive_of(1)].node, node, "the node keeps its drives");
 }
 
 #[test]

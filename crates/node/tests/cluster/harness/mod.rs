@@ -50,6 +50,8 @@ pub struct Host {
     pub media: Vec<Medium>,
     /// A paused process gets no input until it is resumed, as with `SIGSTOP`.
     pub paused: bool,
+    /// While set, I/O that the process submits never completes.
+    pub io_hangs: bool,
     /// Whether a drive may fail. Otherwise a failure fails the test.
     pub expects_drive_failure: bool,
     /// The handles of the drives that have failed. The daemon persists these for its next process.
@@ -61,6 +63,9 @@ pub struct Host {
     /// When the host's network interface will have sent everything in its queue.
     sent_by: Time,
 }
+
+/// The time after which a node fails a drive whose I/O hangs.
+pub const IO_TIMEOUT: Span = Span::secs(8);
 
 /// The nodes, their environment, and a record of the effects that tests examine.
 pub struct Cluster {
@@ -216,6 +221,7 @@ impl Cluster {
             mount_id,
             previously_failed: host.failed_drives.contains(&handle),
             disk_sequence: host.disk_sequence,
+            settings: store::event::DeviceSettings { io_timeout: IO_TIMEOUT, discard: None },
         };
         self.schedule(self.drive_delay, NodeId(node), Input::Event(Event::AddDrive(params)));
     }
@@ -364,7 +370,9 @@ impl Cluster {
                     if matches!(op, IoOp::Flush) { Span(DRIVE_LATENCY.0 * 5) } else { DRIVE_LATENCY };
                 self.host(id.0).medium(handle).submit(io, op);
                 let extra = self.host(id.0).extra_drive_latency;
-                self.schedule(Span(latency.0 + extra.0), id, Input::Io(handle, io));
+                if !self.host(id.0).io_hangs {
+                    self.schedule(Span(latency.0 + extra.0), id, Input::Io(handle, io));
+                }
             }
             Effect::Dial { link, to, address } => self.dial(id, link, to, &address),
             Effect::Send { link, bytes } => self.send(id, link, &bytes),

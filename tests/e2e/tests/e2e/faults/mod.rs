@@ -4,6 +4,7 @@ mod busy_network;
 mod corruption;
 mod drive_file;
 mod full_drives;
+mod hung_drive;
 pub mod metadata_loss;
 mod node_failure;
 mod power_loss;

@@ -1,6 +1,8 @@
 //! Administration of the cluster itself: nodes, drives, status and errors.
 
+mod addresses;
 mod command_line;
 mod dev_cluster;
 mod diagnostics;
 mod drain;
+mod drives;

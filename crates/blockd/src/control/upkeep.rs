@@ -1,0 +1,61 @@
+//! Periodic tasks of the control thread that keep the node's knowledge of its drives and of the metads current.
+
+use super::member::Member;
+use super::{ToControl, ToShard};
+use std::sync::Arc;
+use std::time::Duration;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Starts the tasks. They are separate because each can wait for a long time.
+pub fn spawn(member: &Arc<Member>) {
+    tokio::spawn(measure_drives(member.clone()));
+    tokio::spawn(forget_removed_drives(member.clone()));
+    tokio::spawn(store_metad_addresses(member.clone()));
+}
+
+/// Notices devices that have been enlarged, for the next heartbeat.
+async fn measure_drives(member: Arc<Member>) {
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let member = member.clone();
+        let _ = tokio::task::spawn_blocking(move || member.mounts.measure_growth()).await;
+    }
+}
+
+/// Ends the search for missing drives that were removed from the cluster. Heartbeats cover only the drives that
+/// this process has mounted.
+async fn forget_removed_drives(member: Arc<Member>) {
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let mut missing = member.mounts.missing();
+        missing.retain(|missing| missing.drive.0 != 0);
+        if missing.is_empty() {
+            continue;
+        }
+        let removed =
+            member.metad.removed_drives(missing.iter().map(|missing| missing.drive.0).collect()).await;
+        for missing in missing.into_iter().filter(|missing| removed.contains(&missing.drive.0)) {
+            let drive = missing.drive;
+            tracing::info!(%drive, "the missing drive was removed from the cluster");
+            member.mounts.clear_missing(drive, &missing.path);
+            member.shard().send(ToShard::ForgetDrive(drive));
+            member.clone().handle(ToControl::Removed { drive }).await;
+        }
+    }
+}
+
+/// Stores the metads' addresses, so that the next start finds them even if `blockd.toml` is outdated.
+async fn store_metad_addresses(member: Arc<Member>) {
+    let mut stored = Vec::new();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let current = member.metad.members();
+        if current != stored {
+            stored.clone_from(&current);
+            if let Err(error) = member.update_state_dir(move |state| state.set_metads(current)).await {
+                tracing::warn!(%error, "cannot record the metads' addresses in state_dir");
+            }
+        }
+    }
+}

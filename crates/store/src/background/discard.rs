@@ -1,0 +1,85 @@
+//! Discards freed extents on the device, so that an SSD or a thin volume can reclaim them.
+//!
+//! An extent is discarded only after it has stayed free for the policy's delay. A busy drive reuses most
+//! freed extents sooner, and discarding those would only slow it down. Adjacent extents share one operation,
+//! and one batch of operations is in flight at a time.
+//!
+//! # Invariants
+//!
+//! - Only allocatable extents are discarded, so the entry that freed them is flushed and no I/O on them is in
+//!   flight.
+//! - An extent is not allocatable while its discard is in flight.
+//! - A batch takes only space that guests could allocate, and never space that was promised as a credit.
+
+use crate::context::{Context, Job, Phase};
+use crate::event::{DiscardPolicy, IoOp, IoResult, Notice};
+use crate::space::allocator::Allocator;
+use proto::limits::{BLOCKS_PER_EXTENT, EXTENT};
+use proto::{Span, Time};
+use std::ops::Range;
+
+/// The maximum number of extents in one batch (16 MiB).
+const BATCH_EXTENTS: u32 = 256;
+/// The maximum number of operations in one batch.
+const BATCH_OPERATIONS: u32 = 16;
+/// Each operation counts as at least this many extents (1 MiB) towards the rate limit, because a device's
+/// cost depends on the number of operations too.
+const OPERATION_EXTENTS_MIN: u32 = 16;
+/// How long to wait before checking again whether a full drive can spare extents for a batch.
+const FULL_RETRY_INTERVAL: Span = Span::secs(1);
+
+/// The schedule of discards.
+#[derive(Default)]
+pub(crate) struct Discarder {
+    /// `None` if discards are disabled, or if the device has refused one.
+    policy: Option<DiscardPolicy>,
+    /// The number of operations in flight.
+    in_flight: u32,
+    /// When the next batch may start.
+    next_at: Time,
+}
+
+impl Discarder {
+    pub fn set_policy(&mut self, policy: Option<DiscardPolicy>) {
+        self.policy = policy;
+    }
+
+    pub fn deadline(&self, cx: &Context) -> Time {
+        let idle = self.policy.is_some() && self.in_flight == 0 && cx.phase == Phase::Running;
+        if idle && !cx.disk().table.undiscarded().is_empty() { self.next_at } else { Time::NEVER }
+    }
+
+    /// Starts the next batch if it is due. If no extent is old enough, starts the delay for the newer ones.
+    pub fn advance(&mut self, cx: &mut Context, allocator: &Allocator) {
+        let Some(policy) = self.policy.filter(|_| self.deadline(cx) <= cx.now) else { return };
+        if cx.disk_mut().table.undiscarded_mut().age() {
+            self.next_at = cx.now + policy.delay;
+            return;
+        }
+        let spare = u32::try_from(allocator.available_to_guests(cx) / 4).unwrap_or(u32::MAX);
+        let (mut left, mut charged) = (spare.min(BATCH_EXTENTS), 0);
+        while self.in_flight < BATCH_OPERATIONS
+            && let Some(extents) = cx.disk_mut().table.begin_discard(left)
+        {
+            let count = extents.end - extents.start;
+            let offset = cx.disk().layout.data(extents.start, 0);
+            cx.submit(Job::Discard(extents), IoOp::Discard { offset, blocks: count * BLOCKS_PER_EXTENT });
+            self.in_flight += 1;
+            left -= count;
+            charged += u64::from(count.max(OPERATION_EXTENTS_MIN)) * EXTENT as u64;
+        }
+        let pause = Span(Span::secs(charged).0 / policy.bytes_per_sec);
+        self.next_at = cx.now + if charged == 0 { FULL_RETRY_INTERVAL } else { pause };
+    }
+
+    /// Makes the extents allocatable again. A failure only ends discarding, because no data depends on it.
+    pub fn on_io(&mut self, cx: &mut Context, extents: Range<u32>, result: &IoResult) {
+        self.in_flight -= 1;
+        cx.disk_mut().table.end_discard(extents);
+        if let IoResult::Failed(errno) = *result
+            && self.policy.take().is_some()
+        {
+            cx.notice(Notice::DiscardRefused { errno });
+        }
+    }
+}
