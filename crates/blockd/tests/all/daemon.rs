@@ -274,7 +274,7 @@ fn healthz_lists_each_problem_with_cause_and_remedy() {
         "No such file",
         "Retrying every 30 s",
         "volume v7 has been waiting to attach for ",
-        "(1 exports, 4 requests blocked): the volume is attached on node n3 (epoch 2)",
+        "(exports: 1, blocked requests: 4): the volume is attached on node n3 (epoch 2)",
     ] {
         assert!(page.contains(want), "{want}: {page}");
     }
