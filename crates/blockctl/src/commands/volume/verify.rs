@@ -129,7 +129,12 @@ impl Verify {
 
     /// Connects to the admin socket of `node`. Outside a development cluster, that must be the local node.
     async fn connect(&self, context: &Context, control: &Control, node: u32) -> Result<Channel> {
-        let cause = match admin::connect(context, Some(&format!("n{node}")), &self.socket).await {
+        // Search the list by ID. `ShowNode` with "n3" could find another node that is named "n3".
+        let nodes = control.call(v1::ListNodesRequest {}, Rpc::list_nodes).await?.nodes;
+        let unknown = || v1::Node { name: format!("n{node}"), ..Default::default() };
+        let v1::Node { name, data_address, .. } =
+            nodes.into_iter().find(|n| n.id == node).unwrap_or_else(unknown);
+        let cause = match admin::connect(context, Some(&name), &self.socket).await {
             result if context.dir.is_some() => return result,
             // Without permission, it is unknown whether this is the right node.
             Err(error) if error.exit == exit::PERMISSION => return Err(error),
@@ -143,11 +148,6 @@ impl Verify {
                 Err(status) => CliError::from(status).message,
             },
         };
-        // Search the list by ID. `ShowNode` with "n3" could find another node that is named "n3".
-        let nodes = control.call(v1::ListNodesRequest {}, Rpc::list_nodes).await?.nodes;
-        let unknown = || v1::Node { name: format!("n{node}"), ..Default::default() };
-        let v1::Node { name, data_address, .. } =
-            nodes.into_iter().find(|n| n.id == node).unwrap_or_else(unknown);
         let message = format!("the session of volume {} is on node {name} ({data_address})", self.volume);
         Err(CliError::new(1215, exit::PRECONDITION, message)
             .cause(cause)
