@@ -137,8 +137,8 @@ impl From<ControlError> for CliError {
                 CliError::new(1984, exit, message)
                     .cause(format!("reachable: {}", list(&reachable)))
                     .cause(format!("unreachable: {}", list(&unreachable)))
-                    .cause(text_if(outcome_unknown, "if the command requested a change, it may still take effect"))
-                    .fix("start the unreachable metads; if they are lost, see docs/guides/metadata-recovery.md")
+                    .cause(text_if(outcome_unknown, "a requested change may still take effect"))
+                    .fix("start the other metads; if they are lost, see docs/guides/metadata-recovery.md")
             }
             ControlError::NoCluster { .. } => CliError::new(1001, exit::PRECONDITION, error.to_string())
                 .cause("the metads are new, or their state directories were lost")

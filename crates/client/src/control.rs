@@ -46,7 +46,11 @@ pub enum ControlError {
         cause: String,
     },
     /// Too few metads are reachable to elect a leader.
-    #[error("the metads have no quorum; reachable: {}; unreachable: {}", reachable.join(", "), unreachable.join(", "))]
+    #[error(
+        "the metads have no quorum; reachable: {}; unreachable: {}",
+        reachable.join(", "),
+        unreachable.join(", ")
+    )]
     NoQuorum {
         /// The voters that respond, each with its ID and address.
         reachable: Vec<String>,

@@ -150,7 +150,9 @@ pub fn describe_refusal(refusal: &MetaRefusal) -> String {
         MetaRefusal::Superseded { node: NodeId(0), .. } => {
             "since the volume was last attached here, it was shrunk or lost unflushed writes in a power failure".into()
         }
-        MetaRefusal::Superseded { .. } => "a guest on another node has used the volume since it was last attached here".into(),
+        MetaRefusal::Superseded { .. } => {
+            "a guest on another node has used the volume since it was last attached here".into()
+        }
         MetaRefusal::Frozen => "metad was restored from a backup and is waiting for drives to report on the volume; \
                                 see `blockctl cluster status`"
             .into(),

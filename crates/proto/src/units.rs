@@ -56,7 +56,8 @@ impl BlockRange {
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Geometry {
-    /// The volume's size in bytes, a multiple of 512. If the last block is partial, the rest of it holds zeroes.
+    /// The volume's size in bytes, a multiple of 512. If the last block is partial, the rest of it holds
+    /// zeroes.
     pub size: u64,
     /// The base-2 logarithm of the chunk size in bytes, from 24 to 32.
     pub chunk_shift: u8,

@@ -5,8 +5,8 @@
 //! parse.
 //!
 //! A handler that changes the cluster sends its requests through [`Context::change`] or
-//! [`Context::destructive_change`], which implement `--dry-run`. A handler that changes anything else makes its
-//! checks and then calls [`Context::preview`] or [`Context::confirm`].
+//! [`Context::destructive_change`], which implement `--dry-run`. A handler that changes anything else makes
+//! its checks and then calls [`Context::preview`] or [`Context::confirm`].
 
 mod cluster;
 mod dev;

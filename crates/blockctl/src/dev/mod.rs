@@ -40,7 +40,11 @@ pub enum DevError {
     SocketPathTooLong { path: PathBuf, len: usize },
     #[error("{path} has {} free, but the cluster needs {}", format_size(*.free), format_size(*.needed))]
     NoSpace { path: PathBuf, free: u64, needed: u64 },
-    #[error("the existing cluster has {} with drives of {}", crate::output::count(nodes, "node"), format_size(*.drive_size))]
+    #[error(
+        "the existing cluster has {} with drives of {}",
+        crate::output::count(nodes, "node"),
+        format_size(*.drive_size)
+    )]
     SizeMismatch { nodes: u32, drive_size: u64 },
     #[error("program {0} not found")]
     MissingProgram(PathBuf),

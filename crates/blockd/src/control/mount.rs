@@ -142,7 +142,8 @@ impl Mounts {
 /// Makes the checks with which [`add`] begins, and writes nothing.
 ///
 /// # Errors
-/// Fails if the drive cannot be claimed or formatted, or if it is to be kept and does not belong to this node.
+/// Fails if the drive cannot be claimed or formatted, or if it is to be kept and does not belong to this
+/// node.
 pub fn check(
     member: &Member,
     path: &Path,

@@ -104,8 +104,8 @@ pub struct Formatted {
     pub extents: u32,
 }
 
-/// Opens the drive for formatting, creating a file if the path does not exist and `options` give a size. Returns
-/// the drive with its size in bytes and its future layout.
+/// Opens the drive for formatting, creating a file if the path does not exist and `options` give a size.
+/// Returns the drive with its size in bytes and its future layout.
 ///
 /// # Errors
 /// Fails if the drive is in use, is too small, or holds data without `force`.

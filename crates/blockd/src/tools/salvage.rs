@@ -296,7 +296,8 @@ impl Salvage {
     }
 
     /// Returns the size in bytes of a branch, or of its generation `at`. Drives do not record the size of a
-    /// generation, and the volume may have shrunk since, so that size covers any extents beyond the current end.
+    /// generation, and the volume may have shrunk since, so that size covers any extents beyond the current
+    /// end.
     #[must_use]
     pub fn size(&self, branch: &Branch, at: Option<Generation>) -> u64 {
         let last = at.and(branch.chunks.last_key_value());

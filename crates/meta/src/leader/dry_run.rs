@@ -1,8 +1,8 @@
 //! Dry runs: administrative requests whose commands are applied to a copy of the state instead of being
 //! proposed.
 //!
-//! A dry run takes the same path as a real request until its command is submitted, so it meets the same checks,
-//! and a new kind of request needs no code here. A seal is assumed to succeed.
+//! A dry run takes the same path as a real request until its command is submitted, so it meets the same
+//! checks, and a new kind of request needs no code here. A seal is assumed to succeed.
 
 use crate::api::admin::AdminResponse;
 use crate::api::answer::Response;

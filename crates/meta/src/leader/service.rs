@@ -69,7 +69,8 @@ pub enum ServiceEvent {
     DryRun {
         /// Identifies the response.
         token: Token,
-        /// Identifies the dry run. The request is evaluated as if the run's earlier requests had taken effect.
+        /// Identifies the dry run. The request is evaluated as if the run's earlier requests had taken
+        /// effect.
         run: RequestId,
         /// Identifies the request within the run, so that a retry replaces it.
         id: Option<RequestId>,

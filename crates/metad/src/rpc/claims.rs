@@ -36,7 +36,8 @@ impl Claims {
         }
         let others: Vec<String> = self.0.borrow().iter().map(|id| format!("{:032x}", id.0)).collect();
         let (cause, fix) = if others.is_empty() {
-            let fix = "start a node that has this metad's address in its blockd.toml, or check the ID and add --offline";
+            let fix = "start a node that has this metad's address in its blockd.toml, \
+                       or check the ID and add --offline";
             ("no node has contacted this metad".into(), fix)
         } else {
             (

@@ -32,8 +32,8 @@ impl CommitIndex {
 
 /// The name and trash state of a branch's volume. Drives store it for recovery without metad.
 ///
-/// Names are reused, so only the newest label of a branch counts, and of two branches with the same name, only
-/// the one with the newer label can still have it.
+/// Names are reused, so only the newest label of a branch counts, and of two branches with the same name,
+/// only the one with the newer label can still have it.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct VolumeLabel {
     /// The volume's name.
@@ -139,8 +139,8 @@ pub struct RetentionList {
     pub incomplete: Vec<(ChunkIndex, Incarnation)>,
     /// The volume's current label. A volume can be renamed or deleted without a session to tell the drives.
     pub label: VolumeLabel,
-    /// The volume's size in bytes, or 0 while chunks are being created. It only ever raises the stored size, for a
-    /// volume that grew without a session.
+    /// The volume's size in bytes, or 0 while chunks are being created. It only ever raises the stored size,
+    /// for a volume that grew without a session.
     pub size: u64,
 }
 

@@ -261,8 +261,8 @@ pub struct BranchRecord {
     pub parent: Option<(BranchId, Generation)>,
     /// The volume's size and chunk size.
     pub geometry: Geometry,
-    /// The volume's newest label, for metadata recovery and salvage. At most [`NAME_MAX`] bytes of the name are
-    /// stored.
+    /// The volume's newest label, for metadata recovery and salvage. At most [`NAME_MAX`] bytes of the name
+    /// are stored.
     pub label: VolumeLabel,
     /// The newest retention list applied.
     pub retention: RetentionRecord,

@@ -247,8 +247,8 @@ impl Restore {
 
 /// Rebuild the cluster's metadata from the drives, when the metads are lost and there is no backup.
 ///
-/// `--endpoint` must name a metad with an empty state directory, and at least one node must be running. Volumes
-/// and their snapshots are recovered. Snapshot names, policies and settings are not.
+/// `--endpoint` must name a metad with an empty state directory, and at least one node must be running.
+/// Volumes and their snapshots are recovered. Snapshot names, policies and settings are not.
 ///
 /// The cluster's previous metads must never be started again.
 #[derive(clap::Args, Debug)]

@@ -75,8 +75,8 @@ impl Command {
 
 /// Rename a detached volume.
 ///
-/// Its snapshots, clones, policies and quota follow. An attached volume cannot be renamed, because NBD clients
-/// reconnect by name.
+/// Its snapshots, clones, policies and quota follow. An attached volume cannot be renamed, because NBD
+/// clients reconnect by name.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("volume rename vm-100-disk-0 base-100-disk-0"))]
 pub struct Rename {

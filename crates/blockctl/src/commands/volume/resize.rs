@@ -47,7 +47,8 @@ impl JobWait {
 pub struct Resize {
     /// Name of the volume.
     volume: String,
-    /// New size of the volume: a multiple of 512 bytes from 4 KiB to 16 TiB. With a leading `+`, the amount to add.
+    /// New size of the volume: a multiple of 512 bytes from 4 KiB to 16 TiB. With a leading `+`, the amount
+    /// to add.
     #[arg(long, value_parser = parse_new_size)]
     size: NewSize,
     /// After growing, close the volume's NBD connections so that clients reconnect and see the new size.

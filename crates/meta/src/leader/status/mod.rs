@@ -481,7 +481,8 @@ fn describe_problem(state: &MetaState, branch: BranchId, t: JobBlocker) -> Strin
         JobBlocker::NoSpace => "out of space: add drives, or delete volumes or snapshots".to_owned(),
         JobBlocker::BadBlock { offset } => {
             format!(
-                "the block at byte {offset} is corrupt on every replica, and must be overwritten before the job can end"
+                "the block at byte {offset} is corrupt on every replica, \
+                 and must be overwritten before the job can end"
             )
         }
         JobBlocker::ParentUnavailable => "no replica of the parent is reachable".to_owned(),

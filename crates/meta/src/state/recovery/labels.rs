@@ -14,8 +14,8 @@ use crate::state::rows::Key;
 use proto::limits::NAME_MAX;
 use proto::{BranchId, CommitIndex, VolumeId, VolumeLabel};
 
-/// The minimum retention of a volume that recovery puts in the trash. Its real deadline is lost, and so may be
-/// the cluster's setting.
+/// The minimum retention of a volume that recovery puts in the trash. Its real deadline is lost, and so may
+/// be the cluster's setting.
 const RETENTION_MIN_MS: u64 = 30 * 86_400_000;
 
 impl MetaState {

@@ -287,8 +287,8 @@ impl Fleet {
         self.admin_responses.remove(&token).expect("answered at once").expect("this is the leader")
     }
 
-    /// Submits an admin request as part of the dry run `run`, and returns the response. Panics if the response is
-    /// not immediate or the state changes.
+    /// Submits an admin request as part of the dry run `run`, and returns the response. Panics if the
+    /// response is not immediate or the state changes.
     pub fn dry_run(&mut self, run: u128, request: AdminRequest) -> Result<AdminResponse, AdminRefusal> {
         let (token, before) = (self.next_token(), self.state.clone());
         let id = Some(RequestId(token.0.into()));
