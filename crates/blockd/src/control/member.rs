@@ -19,6 +19,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
+/// How long a lookup for an NBD client waits for metad to have a leader, and the interval between its tries.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+const LOOKUP_RETRY: Duration = Duration::from_millis(100);
+
 /// Delay before registering again after a refusal, which usually needs an operator to resolve.
 const REFUSED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before retrying after metad was unreachable.
@@ -181,6 +185,19 @@ impl Member {
         response
     }
 
+    /// Like [`call`](Self::call), for a lookup in an NBD handshake. It outlasts an election, because a client
+    /// does not repeat a failed option but continues without the feature.
+    async fn look_up(&self, request: &MetaRequest) -> MetaResponse {
+        let deadline = tokio::time::Instant::now() + LOOKUP_TIMEOUT;
+        loop {
+            let response = self.call(request).await;
+            if !matches!(response, MetaResponse::Unavailable) || tokio::time::Instant::now() >= deadline {
+                return response;
+            }
+            tokio::time::sleep(LOOKUP_RETRY).await;
+        }
+    }
+
     /// Forwards the leader's watch stream to the shard, reconnecting whenever it ends. Never returns.
     pub async fn watch_loop(self: Arc<Self>) {
         // Registration checks the protocol version. Before that, the updates might not be decodable.
@@ -257,12 +274,12 @@ impl Member {
                     }
                     None => MetaRequest::Volumes { name },
                 };
-                let response = self.call(&request).await;
+                let response = self.look_up(&request).await;
                 self.shard.send(ToShard::Volumes { query, response });
             }
             ToControl::ChangeBases { connection, export, snapshots } => {
                 let response =
-                    resolve_bases(&export, &snapshots, async |request| self.call(&request).await).await;
+                    resolve_bases(&export, &snapshots, async |request| self.look_up(&request).await).await;
                 self.shard.send(ToShard::ChangeBases { connection, export, response });
             }
             ToControl::Resolve { link, address } => {

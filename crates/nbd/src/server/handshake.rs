@@ -193,7 +193,7 @@ impl Handshake {
             opt::STRUCTURED_REPLY | opt::EXTENDED_HEADERS => {
                 no_data(data).map(|()| self.upgrade(option, out))
             }
-            opt::LIST_META_CONTEXT | opt::SET_META_CONTEXT => self.meta(option, data, queries),
+            opt::LIST_META_CONTEXT | opt::SET_META_CONTEXT => self.meta(option, data, out, queries),
             // `NBD_OPT_PEEK_EXPORT` is withdrawn, `NBD_OPT_STARTTLS` is not offered, and the rest are
             // unknown.
             _ => {
@@ -229,11 +229,23 @@ impl Handshake {
         }
     }
 
-    fn meta(&mut self, option: u32, data: &[u8], queries: &mut VecDeque<Query>) -> Result<(), Malformed> {
+    fn meta(
+        &mut self,
+        option: u32,
+        data: &[u8],
+        out: &mut Output,
+        queries: &mut VecDeque<Query>,
+    ) -> Result<(), Malformed> {
         if self.mode < Mode::Structured {
             return Err(Malformed("structured replies were not negotiated"));
         }
         let request = parse_meta(option, data)?;
+        if option == opt::SET_META_CONTEXT && request.since.is_empty() {
+            // Every export has `base:allocation`, and `NBD_OPT_GO` reports an unknown name. A lookup could
+            // fail although the open then succeeds, and clients would silently do without block status.
+            self.contexts(option, request, &[], out);
+            return Ok(());
+        }
         queries.push_back(if request.since.is_empty() {
             Query::Export { name: request.name.clone(), open: false }
         } else {

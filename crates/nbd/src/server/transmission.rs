@@ -23,6 +23,10 @@ use std::collections::VecDeque;
 /// The maximum number of bytes that one block status request examines; the client asks again for the rest.
 /// These 4,096 extents block the node's event loop for about a millisecond.
 const STATUS_MAX: u64 = 256 << 20;
+/// A request for one descriptor (`NBD_CMD_FLAG_REQ_ONE`) usually names the rest of the disk. It first examines
+/// this many bytes, and then `WINDOW_GROWTH` times as many for as long as they all have the same status.
+const FIRST_WINDOW: u64 = 256 << 10;
+const WINDOW_GROWTH: u64 = 16;
 
 enum State {
     Header,
@@ -65,11 +69,13 @@ enum Kind {
         len: u32,
         dont_fragment: bool,
     },
-    /// A block status request. `context` is the index of the context that is being looked up.
+    /// A block status request. `context` is the index of the context that is being looked up, and `window` is
+    /// the number of bytes that the lookup covers.
     Status {
         len: u64,
         only_first: bool,
         context: usize,
+        window: u64,
     },
     /// A request that returns only success or failure.
     Plain,
@@ -248,8 +254,9 @@ impl Transmission {
             }
             Admitted::Status { offset, len, only_first } => {
                 let len = len.min(STATUS_MAX);
-                let kind = Kind::Status { len, only_first, context: 0 };
-                (Pending { cookie, offset, kind, cost: 0 }, self.status_op(0, offset, len))
+                let window = first_window(len, only_first);
+                let kind = Kind::Status { len, only_first, context: 0, window };
+                (Pending { cookie, offset, kind, cost: 0 }, self.status_op(0, offset, window))
             }
             Admitted::Flush => (plain(0), Op::Flush),
             Admitted::Trim { offset, len, fua } => (plain(offset), Op::Discard { offset, len, fua }),
@@ -317,6 +324,7 @@ impl Transmission {
     }
 
     /// Sends the chunk for the current context, and queries the backend for the next context if there is one.
+    /// If the only descriptor may extend beyond the window, queries a larger window instead.
     pub fn status_done(
         &mut self,
         id: RequestId,
@@ -325,11 +333,12 @@ impl Transmission {
         queries: &mut VecDeque<Query>,
     ) {
         let request = self.retire(id);
-        let Kind::Status { len, only_first, context } = request.kind else {
+        let Kind::Status { len, only_first, context, window } = request.kind else {
             panic!("block status for a request of another kind: {:?}", request.kind)
         };
         let Context { id, since } = self.contexts[context];
-        let extents = reply::extents(in_block(request.offset) as u64, len, only_first, since.is_some(), runs);
+        let extents =
+            reply::extents(in_block(request.offset) as u64, window, only_first, since.is_some(), runs);
         if extents.is_empty() {
             return reply::failure(
                 out,
@@ -340,18 +349,27 @@ impl Transmission {
                 "block status returned no extents",
             );
         }
-        let next = context + 1;
-        let last = next == self.contexts.len();
-        reply::status(out, self.mode, request.cookie, request.offset, (id, last), &extents);
-        if !last {
-            let op = self.status_op(next, request.offset, len);
-            self.submit(
-                Pending { kind: Kind::Status { len, only_first, context: next }, ..request },
-                op,
-                queries,
-            );
-        }
+        let (context, window) = if window < len && extents[0].len == window {
+            (context, len.min(window * WINDOW_GROWTH))
+        } else {
+            let last = context + 1 == self.contexts.len();
+            reply::status(out, self.mode, request.cookie, request.offset, (id, last), &extents);
+            if last {
+                return;
+            }
+            (context + 1, first_window(len, only_first))
+        };
+        let (kind, op) = (
+            Kind::Status { len, only_first, context, window },
+            self.status_op(context, request.offset, window),
+        );
+        self.submit(Pending { kind, ..request }, op, queries);
     }
+}
+
+/// Returns the number of bytes that the first lookup of a block status request covers.
+fn first_window(len: u64, only_first: bool) -> u64 {
+    if only_first { len.min(FIRST_WINDOW) } else { len }
 }
 
 /// Returns the offset of a byte within its block.

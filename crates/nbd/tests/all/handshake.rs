@@ -331,3 +331,13 @@ fn unsent_option_replies_apply_backpressure() {
     assert!(server.wants_input());
     assert_eq!(server.receive(&pipeline[taken..taken + 16]), 16);
 }
+
+/// The backend cannot look up a volume while metad elects a leader.
+#[test]
+fn selecting_the_allocation_context_needs_no_lookup() {
+    let mut fixture = structured();
+    fixture.server.receive(&contexts(10, "vol", &["base:allocation"]));
+    assert!(fixture.server.poll().is_none());
+    let selected = option_reply(10, 4, &Bytes::new().u32(1).raw(b"base:allocation").0);
+    assert_eq!(fixture.output(), [selected, option_reply(10, 1, &[])].concat());
+}

@@ -485,6 +485,24 @@ fn run(count: u32, state: BlockState) -> Run {
 }
 
 #[test]
+fn a_request_for_one_extent_examines_little_more_than_that_extent() {
+    for data_bytes in [BLOCK, 256 << 10, 3 * MIB, 256 * MIB] {
+        let mut fixture = Fixture::connected(1 << 40, 2);
+        fixture.server.receive(&extended(8, STATUS, 1, 0, 1 << 40));
+        let mut examined = 0;
+        while let Some(Query::Request { id, op: Op::Map { offset: 0, len } }) = fixture.server.poll() {
+            examined += len;
+            let blocks = |bytes: u64| u32::try_from(bytes / BLOCK).unwrap();
+            let data = data_bytes.min(len);
+            let runs = [run(blocks(data), BlockState::Data), run(blocks(len - data), BlockState::Absent)];
+            fixture.server.status_done(id, &runs);
+        }
+        assert!(examined <= (18 * data_bytes).max(256 << 10), "{examined} bytes for {data_bytes}");
+        assert_eq!(fixture.output(), ext_chunk(1, 6, 1, 0, 24).u32(1).u32(1).u64(data_bytes).u64(0).0);
+    }
+}
+
+#[test]
 fn block_status_range_and_reply_are_bounded() {
     let size = 1 << 40;
     let mut fixture = Fixture::connected(size, 2);
