@@ -138,6 +138,7 @@ pub fn describe_refusal(refusal: &MetaRefusal) -> String {
         MetaRefusal::NoSuchVolume => "the volume does not exist".into(),
         MetaRefusal::NoSuchSnapshot => "the snapshot does not exist or is still being created".into(),
         MetaRefusal::NotReady => "the volume is being created or deleted".into(),
+        MetaRefusal::NoSpace => "the drives have too little free capacity".into(),
         MetaRefusal::AttachedElsewhere { name, epoch, live, .. } => {
             let takeover = if *live { "" } else { ", which is not responding; its session is being taken over" };
             format!("the volume is attached on node {name} (epoch {}){takeover}", epoch.0)

@@ -42,5 +42,5 @@ pub use record::{Record, RecordKind};
 pub use refusal::Refusal;
 pub use time::{Span, Time};
 pub use units::{BlockRange, Geometry};
-pub use views::{BranchViews, CommitIndex, Level, RetentionList, Sealing, VolumeLabel};
+pub use views::{BranchViews, CommitIndex, Level, Relink, RetentionList, Sealing, VolumeLabel};
 pub use watermarks::{Version, Watermarks};

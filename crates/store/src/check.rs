@@ -78,9 +78,8 @@ fn check_extents(disk: &Disk) {
     for (index, replica) in disk.records.replicas() {
         for (extent, newest) in replica.index.range(0, u32::MAX) {
             for (physical, entry) in disk.table.walk(newest) {
-                assert_eq!(
-                    (entry.replica, u32::from(entry.extent)),
-                    (index, extent),
+                assert!(
+                    entry.replica == index && (physical.is_marker() || u32::from(entry.extent) == extent),
                     "{physical:?} is in the wrong chain"
                 );
                 assert!(
@@ -115,13 +114,12 @@ fn check_markers(Disk { records, table, .. }: &Disk) {
         }
         let admitted: u32 =
             replica.markers.values().flat_map(|window| window.bits).map(u64::count_ones).sum();
-        let in_table = table.markers().filter(|marker| table.get(*marker).replica == index).count();
-        assert!(
-            in_transition || admitted as usize == in_table,
-            "an admitted marker is missing from the table"
-        );
+        let own = table.markers().filter(|(marker, _)| table.get(*marker).replica == index);
+        let in_table: u32 = own.map(|(_, chains)| chains).sum();
+        assert!(in_transition || admitted == in_table, "an admitted marker is missing from the table");
     }
-    assert_eq!(linked, table.marker_count(), "a marker is in no chain");
+    let counted: u32 = table.markers().map(|(_, chains)| chains).sum();
+    assert_eq!(linked, counted, "the chains of a marker are miscounted");
 }
 
 /// Asserts that the retention state is consistent. It may still be ahead of the branch's list index, if a

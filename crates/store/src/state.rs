@@ -112,20 +112,13 @@ impl Disk {
         self.table.walk(self.newest(replica, extent)).any(|(_, entry)| entry.generation < generation)
     }
 
-    /// Returns the next newer entry in the same chain.
-    pub fn newer(&self, physical: PhysicalExtent) -> Option<PhysicalExtent> {
-        let entry = self.table.get(physical);
-        let mut chain = self.table.walk(self.newest(entry.replica, u32::from(entry.extent)));
-        chain.find(|(_, entry)| entry.older == physical).map(|(newer, _)| newer)
-    }
-
     /// Keeps the replica's upper bound on versions at or above a version of this extent.
     pub fn note_version(&mut self, physical: PhysicalExtent, version: Version) {
         let replica = self.records.replica_mut(self.table.get(physical).replica);
         replica.newest = replica.newest.max(version);
     }
 
-    /// Inserts an entry into its chain, which must not have an entry of the same kind and generation.
+    /// Inserts a physical extent into its chain, which must not have one of the same generation.
     pub fn link(&mut self, physical: PhysicalExtent) {
         assert!(self.try_link(physical), "{physical:?} duplicates a generation of its chain");
     }
@@ -136,9 +129,13 @@ impl Disk {
         self.table.try_link(&mut self.records.replica_mut(replica).index, physical)
     }
 
-    pub fn unlink(&mut self, physical: PhysicalExtent) {
-        let replica = self.table.get(physical).replica;
-        self.table.unlink(&mut self.records.replica_mut(replica).index, physical);
+    /// Removes a physical extent or zero marker from the chain of a logical extent, and returns the entry
+    /// that was directly above it.
+    pub fn unlink(&mut self, extent: u32, physical: PhysicalExtent) -> Option<PhysicalExtent> {
+        let index = &mut self.records.replica_mut(self.table.get(physical).replica).index;
+        let newer = self.table.newer(index, extent, physical);
+        self.table.unlink(index, extent, physical);
+        newer
     }
 
     /// Raises the extent's acknowledged version to at least `version`, and prepares it for overlay blocks.

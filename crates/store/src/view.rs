@@ -73,6 +73,8 @@ pub struct Usage {
     /// Free extents that sessions hold as credits and that others cannot use. Reported only while space is
     /// low, and zero otherwise.
     pub credited_extents: u32,
+    /// Table entries that zero markers take in memory.
+    pub marker_entries: usize,
     /// Record slots available for new replicas. Each replica needs one, and so does each branch.
     pub replicas_left: u32,
     /// Pages of the journal in use.
@@ -192,7 +194,7 @@ impl Store {
             let present = seq.is_some() || entry.states.get(index) != Presence::Absent;
             if present && entry.generation <= newest_generation(view) {
                 if physical.is_marker() {
-                    return disk.table.marker_seq(physical) <= disk.journal.flushed();
+                    return disk.table.marker_state(physical).seq <= disk.journal.flushed();
                 }
                 return entry.allocation == Allocation::Owned
                     && seq.is_none_or(|seq| seq <= disk.journal.flushed());
@@ -307,9 +309,8 @@ impl Store {
         // The records learn of a new generation late or never, so take it from the extents. Otherwise the
         // restored head could be older than existing data.
         let mut newest: Map<BranchIndex, (Generation, Epoch)> = Map::default();
-        for entry in
-            (0..table.len()).map(PhysicalExtent).chain(table.markers()).map(|physical| table.get(physical))
-        {
+        let markers = table.markers().map(|(marker, _)| marker);
+        for entry in (0..table.len()).map(PhysicalExtent).chain(markers).map(|physical| table.get(physical)) {
             if let Some(replica) =
                 records.try_replica(entry.replica).filter(|_| entry.allocation != Allocation::Free)
             {
@@ -332,6 +333,7 @@ impl Store {
                 label: record.label.clone(),
                 geometry: record.geometry,
                 parent: record.parent,
+                relink: record.relink,
                 epoch: record.epoch,
                 holder: record.holder,
                 served_epoch: served.max(record.watermarks.committed.epoch),
@@ -396,6 +398,7 @@ impl Store {
             extents: disk.table.len(),
             free_extents: disk.table.free_count() + disk.table.discarding_count(),
             reserved_extents: u32::try_from(self.cx.intake.large_count()).unwrap_or(u32::MAX),
+            marker_entries: disk.table.marker_count(),
             replicas_left: u32::try_from(usable_slots).unwrap_or(u32::MAX),
             credited_extents: u32::try_from(credits).unwrap_or(u32::MAX),
             journal_used: disk.journal.used(),

@@ -17,7 +17,7 @@ use proto::limits::WATERMARK_INTERVAL;
 use proto::message::{Request, RequestFrame, Scope, View};
 use proto::{
     BlockRange, BranchId, ChunkIndex, ClusterId, ConfigNumber, ConnectionNumber, Epoch, Generation, Geometry,
-    MemberState, NodeId, Span, Ticket, Time, Watermarks,
+    Level, MemberState, NodeId, Relink, Span, Ticket, Time, Watermarks,
 };
 use std::collections::VecDeque;
 
@@ -130,6 +130,12 @@ impl Context {
     pub fn expected_generation(&self) -> Generation {
         let views = &self.attached.views;
         views.sealing.map_or(views.head, |sealing| sealing.generation)
+    }
+
+    /// The note for the drives that all current views read their absent blocks from `parent`.
+    pub fn relink_to(&self, parent: Option<Level>) -> Relink {
+        let oldest = self.attached.views.retained.iter().next();
+        Relink { from: oldest.map_or(self.generation, |oldest| oldest.min(self.generation)), parent }
     }
 
     /// Whether these replicas of the chunk lie on at least `min_in_sync` nodes.

@@ -38,7 +38,7 @@
 //! | `recovery` | fencing and reconciliation at the start of a session; resync; repair of bad blocks |
 //! | `lifecycle` | creation and growth, snapshots, closing |
 //! | `clone` | reading from a clone's parents and from snapshots |
-//! | `jobs` | flatten and shrink |
+//! | `jobs` | flatten, consolidation and shrink |
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 

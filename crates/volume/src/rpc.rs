@@ -67,6 +67,8 @@ pub(crate) enum Purpose {
     FindAbsent(ChunkIndex, BlockRange),
     /// Flatten: check whether a view has any absent block. Holds the number of the round of checks.
     CheckAbsence(u64),
+    /// Flatten: record the branch's new parent. Holds the number of the round.
+    Relink(u64),
     /// Shrink: find the written blocks of a range.
     FindWritten(ChunkIndex, BlockRange),
     /// Read an extent for reconciliation.
@@ -90,6 +92,8 @@ pub(crate) enum MetaPurpose {
     Detach,
     /// Get the branch's views, and optionally report a generation as drained and flushed.
     Views(Option<Generation>),
+    /// Request the space for a consolidation. Holds the number of the job's round.
+    Space(u64),
     /// Detach a flattened clone from its parent, which completes this job.
     DetachParent(JobId),
     /// Report the outcome of a shrink.

@@ -156,6 +156,10 @@ fn branch(record: &BranchRecord) -> Value {
         "size": record.geometry.size,
         "chunk_bytes": record.geometry.chunk_bytes(),
         "parent": record.parent.map(|(p, g)| json!({ "branch": p.0, "generation": g.0 })),
+        "relink": record.relink.map(|relink| json!({
+            "from": relink.from.0,
+            "parent": relink.parent.map(|p| json!({ "branch": p.branch.0, "generation": p.generation.0, "size": p.size })),
+        })),
         "retention_list": json!({
             "index": record.retention.index.0,
             "first_unsealed": record.retention.first_unsealed.0,

@@ -113,6 +113,8 @@ pub struct Branch {
     pub geometry: Geometry,
     /// For a clone, the branch and generation from which it inherits unwritten blocks.
     pub parent: Option<(BranchId, Generation)>,
+    /// The link that has replaced the one to `parent`, after a flatten or a consolidation.
+    pub relink: Option<proto::Relink>,
     /// Whether the branch is the current state of a volume.
     pub is_volume: bool,
     /// The generations retained for snapshots and clones.
@@ -143,8 +145,7 @@ pub struct Report {
     /// Ranges that may lack acknowledged writes, because an in-sync replica was not read or none is
     /// trustworthy.
     pub stale: Vec<(u64, u64)>,
-    /// Ranges that would come from a parent of which no replica was found. Nothing is missing there if the
-    /// clone was flattened.
+    /// Ranges that would come from a parent of which no replica was found.
     pub parentless: Vec<(u64, u64)>,
 }
 
@@ -357,6 +358,7 @@ impl Salvage {
     fn levels(&self, branch: &Branch, at: Option<Generation>, chunk: ChunkIndex) -> Vec<Level<'_>> {
         let mut levels = Vec::new();
         let mut next = Some((branch.id, at.map_or(View::Head, View::At)));
+        let mut end = u64::MAX;
         while let Some((id, view)) = next.take() {
             let known = self.branches.get(&id);
             // A parent can be smaller than its clone. Blocks beyond its end are zeroes.
@@ -364,8 +366,18 @@ impl Salvage {
             if copies.is_none() && known.is_some_and(|b| chunk.0 >= b.geometry.chunks()) {
                 break;
             }
-            levels.push(Level { branch: id, view, copies });
-            next = known.and_then(|b| b.parent).map(|(parent, g)| (parent, View::At(g)));
+            levels.push(Level { branch: id, view, copies, end });
+            let applies = |relink: &proto::Relink| !matches!(view, View::At(at) if at < relink.from);
+            let parent = match known.and_then(|b| b.relink).filter(applies) {
+                Some(relink) => {
+                    let start = u64::from(chunk.0) * branch.geometry.chunk_bytes();
+                    let bytes = relink.parent.map_or(0, |level| level.size).saturating_sub(start);
+                    end = end.min(bytes.div_ceil(BLOCK as u64));
+                    relink.point()
+                }
+                None => known.and_then(|b| b.parent),
+            };
+            next = parent.map(|(parent, g)| (parent, View::At(g)));
         }
         levels
     }
@@ -467,6 +479,8 @@ impl Salvage {
         // `unresolved` has one bit for each block that no level has provided yet.
         let (mut unresolved, mut stale) = (u16::MAX, false);
         for (number, level) in levels.iter().enumerate() {
+            let within = level.end.saturating_sub(first.into()).min(BLOCKS_PER_EXTENT.into());
+            unresolved &= u16::try_from((1_u32 << within) - 1).expect("an extent has 16 blocks");
             if unresolved == 0 {
                 break;
             }
@@ -542,6 +556,8 @@ struct Level<'a> {
     view: View,
     /// `None` if no replica was found.
     copies: Option<&'a ChunkReplicas>,
+    /// The level supplies only the blocks of the chunk below this one.
+    end: u64,
 }
 
 /// The expected content of one block.
@@ -593,6 +609,7 @@ fn branches(sources: &[Source]) -> BTreeMap<BranchId, Branch> {
             epoch: inventory.epoch,
             geometry: inventory.geometry,
             parent: inventory.parent,
+            relink: None,
             is_volume: named,
             retained: inventory.retention.retained.clone(),
             missing: BTreeSet::new(),
@@ -602,6 +619,9 @@ fn branches(sources: &[Source]) -> BTreeMap<BranchId, Branch> {
         (merged.epoch, merged.geometry.size) =
             (merged.epoch, merged.geometry.size).max((inventory.epoch, inventory.geometry.size));
         merged.label.update(&inventory.label);
+        merged.parent = merged.parent.min(inventory.parent);
+        let relink = proto::Relink::furthest(merged.relink.into_iter().chain(inventory.relink));
+        merged.relink = relink.filter(|relink| relink.point() <= merged.parent);
         if inventory.retention.index > merged.list {
             (merged.list, merged.is_volume, merged.retained) =
                 (inventory.retention.index, named, inventory.retention.retained.clone());

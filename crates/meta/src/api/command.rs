@@ -304,9 +304,11 @@ pub enum Op {
         /// The volume's branch as the proposer saw it.
         branch: BranchId,
     },
+    /// Starts the consolidation that is due for the branch, and aborts one whose target is no longer retained.
+    Consolidate { branch: BranchId },
     /// Cancels a running job.
     JobCancel { job: JobId },
-    /// Completes a flatten job: the session has verified that no retained view needs the parent.
+    /// Completes a flatten or consolidation: the session has verified that no retained view needs the parent.
     DetachParent { branch: BranchId, epoch: Epoch, job: JobId },
 
     // Format 6: the trash.
@@ -423,7 +425,7 @@ impl Op {
     /// Returns the oldest command format that supports this operation with its current meaning.
     fn format(&self) -> u8 {
         match self {
-            Op::Flatten { .. } | Op::JobCancel { .. } | Op::DetachParent { .. } => 5,
+            Op::Flatten { .. } | Op::Consolidate { .. } | Op::JobCancel { .. } | Op::DetachParent { .. } => 5,
             Op::NodeRegister { .. } => 2,
             // These gained a field in the given format.
             Op::VolumeDelete { .. } => 3,

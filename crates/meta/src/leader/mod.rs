@@ -10,12 +10,14 @@
 //! | `watch` | pushing changes to nodes |
 //! | `planner` | placement, healing, draining and balancing |
 //! | `snapshot`, `clone`, `space` | requests that take several steps |
+//! | `consolidate` | freeing the hidden layers that rollbacks leave behind |
 //! | `policy`, `trash` | actions triggered by the wall clock |
 //! | `recovery` | requesting drive inventories after a metadata restore |
 //! | `status` | read-only views and health checks |
 
 mod clocks;
 mod clone;
+mod consolidate;
 mod corruption;
 mod dry_run;
 mod liveness;

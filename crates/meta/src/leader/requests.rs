@@ -108,6 +108,10 @@ impl Service {
             | MetaRequest::WritesLost { .. }
             | MetaRequest::Flattened { .. }
             | MetaRequest::Shrunk { .. } => self.propose_for_node(token, None, session_command(request)),
+            MetaRequest::ReserveSpace { branch, job, bytes } => {
+                let response = self.reserve_space(state, branch, job, bytes);
+                self.respond_to_node(token, response);
+            }
             MetaRequest::Snapshot { volume, snapshot } => {
                 self.respond_to_node(token, state.find_snapshot(&volume, &snapshot));
             }
@@ -444,6 +448,7 @@ fn session_branch(request: &MetaRequest) -> Option<BranchId> {
         | MetaRequest::Created { branch, .. }
         | MetaRequest::Views { branch, .. }
         | MetaRequest::Sealed { branch, .. }
+        | MetaRequest::ReserveSpace { branch, .. }
         | MetaRequest::Flattened { branch, .. }
         | MetaRequest::WritesLost { branch, .. }
         | MetaRequest::Shrunk { branch, .. } => Some(*branch),

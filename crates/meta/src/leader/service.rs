@@ -18,6 +18,7 @@ use crate::api::command::{Command, Op};
 use crate::api::refusal::AdminRefusal;
 use crate::leader::clocks::Clocks;
 use crate::leader::clone::CloneTracker;
+use crate::leader::consolidate::Consolidations;
 use crate::leader::dry_run::DryRuns;
 use crate::leader::liveness::Liveness;
 use crate::leader::planner::Planner;
@@ -187,6 +188,7 @@ pub struct Service {
     pub(crate) seals: SealTracker,
     pub(crate) clones: CloneTracker,
     pub(crate) dry_runs: DryRuns,
+    pub(crate) consolidations: Consolidations,
     pub(crate) trash_timer: TrashTimer,
     pub(crate) runs: PolicyScheduler,
     pub(crate) clocks: Clocks,
@@ -206,6 +208,8 @@ pub(crate) enum ProposalKey {
     ForkPoint(Token),
     /// The removal of a hidden snapshot that no clone uses.
     UnusedForkPoint(proto::BranchId, proto::Generation),
+    /// The start or abort of a consolidation.
+    Consolidate(proto::BranchId),
     /// The completion of a drain or balance job.
     Job(proto::JobId),
     /// The purge of an expired volume from the trash.
@@ -247,6 +251,7 @@ impl Service {
                 self.liveness = Liveness::default();
                 self.resyncs = Resyncs::default();
                 self.planner = Planner::default();
+                self.consolidations = Consolidations::default();
                 self.trash_timer = TrashTimer::default();
                 self.runs = PolicyScheduler::default();
                 self.clocks = Clocks::default();
@@ -296,6 +301,7 @@ impl Service {
             .seals
             .next_wake()
             .min(self.clones.next_wake())
+            .min(self.consolidations.next_wake())
             .min(self.trash_timer.next_wake())
             .min(self.runs.next_wake())
             .min(self.spaces.next_wake())
@@ -316,6 +322,7 @@ impl Service {
         self.maintain_liveness(state);
         self.maintain_seals(state);
         self.maintain_clones(state);
+        self.maintain_consolidations(state);
         self.maintain_trash(state);
         self.maintain_policies(state);
         self.maintain_planner(state);

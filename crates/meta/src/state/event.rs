@@ -78,6 +78,7 @@ pub enum EventKind {
     VolumeCloned { name: String, from: String },
     RolledBack { name: String, to: String },
     Flattened { name: String },
+    Consolidated { name: String },
     SnapshotProtected { name: String, until_ms: u64, forced: Option<String> },
     VolumeTrashed { name: String, until_ms: u64, forced: Option<String> },
     VolumeRestored { name: String, was: String },
@@ -143,6 +144,7 @@ impl EventKind {
             EventKind::VolumeCloned { .. } => "VolumeCloned",
             EventKind::RolledBack { .. } => "RolledBack",
             EventKind::Flattened { .. } => "Flattened",
+            EventKind::Consolidated { .. } => "Consolidated",
             EventKind::VolumeTrashed { .. } => "VolumeTrashed",
             EventKind::VolumeRestored { .. } => "VolumeRestored",
             EventKind::PolicyCreated { .. } => "PolicyCreated",
@@ -359,6 +361,7 @@ impl fmt::Display for EventKind {
             EventKind::SnapshotRenamed { from, to } => write!(f, "Renamed snapshot {from} to {to}"),
             EventKind::VolumeCloned { name, from } => write!(f, "Created volume {name} as a clone of {from}"),
             EventKind::Flattened { name } => write!(f, "Flattened volume {name}"),
+            EventKind::Consolidated { name } => write!(f, "Consolidated volume {name}"),
             EventKind::RolledBack { name, to } => write!(f, "Rolled back volume {name} to {to}"),
             EventKind::VolumeTrashed { name, until_ms, forced } => {
                 let reason = forced.as_ref().map_or_else(String::new, |r| format!("; forced: {r}"));

@@ -310,7 +310,8 @@ pub struct Branch {
     pub unsealed: Generation,
     /// The seal in progress, if any.
     pub sealing: Option<Seal>,
-    /// The view that supplies the blocks which this branch has not written. Fixed at creation.
+    /// The view that supplies the blocks which this branch has not written. A consolidation replaces it with
+    /// one of its ancestors.
     pub parent: Option<Level>,
     /// The branch still depends on `parent`, so that generation is retained. Flattening clears this.
     pub parent_linked: bool,
@@ -497,6 +498,11 @@ pub struct Snapshot {
 pub enum JobKind {
     /// Copies the parent's data into a clone, then detaches the clone from the parent.
     Flatten,
+    /// Copies the data of ancestors that only this branch uses into it, so that they can be freed.
+    Consolidate {
+        /// The ancestor that becomes the parent, or `None` if no ancestor remains.
+        onto: Option<Level>,
+    },
     /// Reduces the size of a volume.
     Shrink {
         /// The old size in bytes.
@@ -524,6 +530,7 @@ impl JobKind {
     pub fn as_str(self) -> &'static str {
         match self {
             JobKind::Flatten => "flatten",
+            JobKind::Consolidate { .. } => "consolidate",
             JobKind::Shrink { .. } => "shrink",
             JobKind::DrainNode { .. } | JobKind::DrainDrive { .. } => "drain",
             JobKind::Balance => "balance",

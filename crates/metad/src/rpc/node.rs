@@ -43,6 +43,7 @@ fn sender(request: &MetaRequest) -> NodeId {
         | MetaRequest::Created { .. }
         | MetaRequest::Views { .. }
         | MetaRequest::Sealed { .. }
+        | MetaRequest::ReserveSpace { .. }
         | MetaRequest::Flattened { .. }
         | MetaRequest::Shrunk { .. }
         | MetaRequest::WritesLost { .. }

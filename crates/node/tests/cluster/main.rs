@@ -15,6 +15,7 @@ mod migration;
 mod sessions;
 mod snapshots;
 mod space;
+mod zeroes;
 
 use harness::{CLUSTER, Cluster, HANDLE_STRIDE, Load, drive_of};
 use meta::{Branch, Op};

@@ -7,7 +7,7 @@ use crate::configuration::Configuration;
 use crate::generations::Generations;
 use crate::ids::{BranchId, ChunkIndex, Epoch, Generation, Incarnation, NodeId};
 use crate::units::Geometry;
-use crate::views::{CommitIndex, VolumeLabel};
+use crate::views::{CommitIndex, Relink, VolumeLabel};
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of replicas in one message. It keeps a message well below one megabyte.
@@ -24,6 +24,8 @@ pub struct BranchInventory {
     pub geometry: Geometry,
     /// The branch and generation that this branch was cloned from, even if it has since been flattened.
     pub parent: Option<(BranchId, Generation)>,
+    /// The link that has replaced the one to `parent`, if the drive has learned of one.
+    pub relink: Option<Relink>,
     /// The newest epoch stored on this drive.
     pub epoch: Epoch,
     /// The node whose session fenced this drive with that epoch, or 0 if no session did.
@@ -101,6 +103,7 @@ mod tests {
             label: VolumeLabel::default(),
             geometry: Geometry { size: 0, chunk_shift: 24 },
             parent: None,
+            relink: None,
             epoch: Epoch(1),
             holder: NodeId(1),
             served_epoch: Epoch(1),

@@ -190,6 +190,12 @@ pub struct JobAssignment {
 pub enum JobWork {
     /// Copies the parent's data into a clone, so that the clone no longer depends on the parent.
     Flatten,
+    /// Copies the data of ancestors that nothing else uses into the branch, so that they can be freed. The
+    /// session requests the space first, with [`MetaRequest::ReserveSpace`].
+    Consolidate {
+        /// The ancestor that becomes the parent, or `None` if no ancestor remains.
+        onto: Option<Level>,
+    },
     /// Makes the end of a volume read as zeroes before it is removed. Only a maintenance session runs this
     /// job, and no guest can attach meanwhile.
     Shrink {
@@ -397,9 +403,19 @@ pub enum MetaRequest {
         /// The list's commit index.
         index: CommitIndex,
     },
-    /// Reports a finished flatten: on every in-sync replica, the head and all retained views have no absent
-    /// blocks and are flushed. metad detaches the branch from its parent unless the job was cancelled. The
-    /// response is [`MetaResponse::Views`].
+    /// Requests permission for a consolidation to use space. The response is [`MetaResponse::Ok`], or
+    /// [`MetaRefusal::NoSpace`].
+    ReserveSpace {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The job's ID.
+        job: JobId,
+        /// The bytes that the job will allocate on each drive.
+        bytes: Vec<(DriveId, u64)>,
+    },
+    /// Reports a finished flatten or consolidation: on every in-sync replica, the head and all retained views
+    /// have flushed everything that they read from the ancestors concerned. metad changes the parent link
+    /// unless the job was cancelled. The response is [`MetaResponse::Views`].
     Flattened {
         /// The branch that the message concerns.
         branch: BranchId,
@@ -527,9 +543,6 @@ pub struct Attached {
     pub geometry: Geometry,
     /// The state of the branch's generations.
     pub views: BranchViews,
-    /// The views from which absent blocks are read, nearest first. If there are none, absent blocks read as
-    /// zeroes.
-    pub parents: Vec<Level>,
     /// The branch and generation that this branch was cloned from, even after a flatten. Replica records name
     /// it permanently, because such a branch must never drop zeroed blocks.
     pub origin: Option<(BranchId, Generation)>,
@@ -588,6 +601,8 @@ pub enum MetaRefusal {
     NoSuchSnapshot,
     /// The volume is being created or deleted.
     NotReady,
+    /// The drives have too little free capacity for optional work.
+    NoSpace,
     /// A guest session on another node has the volume attached.
     AttachedElsewhere {
         /// The node that runs that session.

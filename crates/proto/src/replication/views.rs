@@ -86,8 +86,10 @@ pub struct BranchViews {
     pub retained: Generations,
     /// Whether a volume points at the branch, which makes the head a view too.
     pub has_volume: bool,
-    /// Whether the parent's view is retained for this branch, which is the case until a clone is flattened.
-    pub linked_to_parent: bool,
+    /// The views from which absent blocks are read, nearest first. If there are none, absent blocks read as
+    /// zeroes. The list changes when this branch or an ancestor is flattened or consolidated, but the contents
+    /// of the retained views do not.
+    pub parents: Vec<Level>,
 }
 
 impl BranchViews {
@@ -100,7 +102,7 @@ impl BranchViews {
             sealing: None,
             retained: Generations::new(),
             has_volume: true,
-            linked_to_parent: false,
+            parents: Vec::new(),
         }
     }
     /// Returns the oldest generation that is not sealed. Replicas may differ in it and in all later ones.
@@ -165,6 +167,34 @@ pub struct Level {
     pub generation: Generation,
     /// The view's size in bytes. Blocks beyond it are absent at this level.
     pub size: u64,
+}
+
+/// A drive's note that a branch no longer needs the parent that it was created from. Without it, metadata
+/// recovery and salvage would look for absent blocks in a view that may have been freed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Relink {
+    /// The note holds for the views from this generation on. Older views had been deleted by then.
+    pub from: Generation,
+    /// The view that supplies absent blocks instead, or `None` if they read as zeroes.
+    pub parent: Option<Level>,
+}
+
+impl Relink {
+    /// Returns the note that skips the most ancestors. An ancestor has a lower branch ID, or a lower
+    /// generation in the same branch.
+    pub fn furthest(all: impl IntoIterator<Item = Relink>) -> Option<Relink> {
+        all.into_iter().min_by_key(|relink| (relink.point(), relink.from))
+    }
+
+    /// Returns the branch and generation of the new parent.
+    pub fn point(&self) -> Option<(BranchId, Generation)> {
+        self.parent.map(|level| (level.branch, level.generation))
+    }
+
+    /// Returns whether the note holds for all these generations.
+    pub fn covers(&self, retained: &Generations) -> bool {
+        retained.before(self.from).is_none()
+    }
 }
 
 #[cfg(test)]

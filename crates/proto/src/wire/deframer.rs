@@ -317,8 +317,10 @@ fn query(header: &Header, body: &[u8]) -> Result<Request, FrameError> {
             Request::Changes { view, after, range }
         }
         Kind::FindAbsent => {
-            let (views, include_head, blocks) = decode_body(header, body)?;
-            Request::FindAbsent { views, include_head, blocks }
+            let (views, include_head, ranges): (_, _, Vec<BlockRange>) = decode_body(header, body)?;
+            let valid = ranges.iter().all(|range| range.is_valid());
+            require(header, valid && ranges.is_sorted_by(|left, right| left.end() <= right.first))?;
+            Request::FindAbsent { views, include_head, ranges }
         }
         Kind::Usage => Request::Usage,
         Kind::Credit => {

@@ -509,8 +509,8 @@ pub fn encode_request(out: &mut Vec<u8>, frame: &RequestFrame) {
             builder.postcard(Kind::Digest, (views, include_head, source_process))
         }
         Request::Changes { view, after, range } => builder.postcard(Kind::Changes, (view, after, range)),
-        Request::FindAbsent { views, include_head, blocks } => {
-            builder.postcard(Kind::FindAbsent, (views, include_head, blocks))
+        Request::FindAbsent { views, include_head, ranges } => {
+            builder.postcard(Kind::FindAbsent, (views, include_head, ranges))
         }
         Request::Usage => builder.end(Kind::Usage),
         Request::Credit { wanted, probe } => builder.postcard(Kind::Credit, (wanted, probe)),

@@ -16,7 +16,7 @@ use crate::payload::Payload;
 use crate::record::{Checksum, Record};
 use crate::refusal::Refusal;
 use crate::units::{BlockRange, Geometry};
-use crate::views::CommitIndex;
+use crate::views::{CommitIndex, Relink};
 use crate::watermarks::{Version, Watermarks};
 use serde::{Deserialize, Serialize};
 
@@ -63,6 +63,8 @@ pub struct BranchInfo {
     pub geometry: Geometry,
     /// For a clone, the branch and generation from which absent blocks are read.
     pub parent: Option<(BranchId, Generation)>,
+    /// The link that has replaced the one to `parent`. A drive keeps the furthest one that it has received.
+    pub relink: Option<Relink>,
     /// The generation of new writes.
     pub generation: Generation,
 }
@@ -121,6 +123,9 @@ pub struct SpaceProbe {
     /// Whether the blocks will be zeroed. The drive then reserves the space for zeroing exactly this range,
     /// for a limited time.
     pub zero: bool,
+    /// Whether the zeroes are for a discard, which the session can skip. The drive then reserves only a little
+    /// space, and none above its fill level.
+    pub optional: bool,
 }
 
 /// A message from the node that runs sessions to the node that stores replicas.
@@ -269,15 +274,15 @@ pub enum Request {
         /// The blocks, relative to the start of the chunk.
         range: BlockRange,
     },
-    /// Asks whether any block at the start of the replica is absent in any of several views. The reply is
+    /// Asks whether any of the given blocks is absent in any of several views. The reply is
     /// [`Reply::Absence`].
     FindAbsent {
         /// The retained generations to examine.
         views: Generations,
         /// Whether to examine the head.
         include_head: bool,
-        /// The number of blocks to examine, starting at block 0.
-        blocks: u32,
+        /// The blocks to examine, relative to the start of the chunk. They are in order and do not overlap.
+        ranges: Vec<BlockRange>,
     },
     /// Counts the replica's extents by the views that reference them. The reply is [`Reply::Usage`].
     Usage,

@@ -429,7 +429,7 @@ impl World {
         let superseded = session_is_over(&metad.state, &command.op);
         let tied = |state: &MetaState| match &command.op {
             Op::DetachParent { branch, .. } => {
-                state.branches().get(branch).filter(|b| b.parent_linked).map(|_| *branch)
+                state.branches().get(branch).and_then(|b| Some((*branch, b.parent_link()?)))
             }
             _ => None,
         };
@@ -453,7 +453,7 @@ impl World {
                 .collect();
             self.check_aba(&format!("{:?}", command.op), twice, &changed);
         }
-        if let Some(branch) = before.filter(|_| tied(&self.metad.state).is_none()) {
+        if let Some((branch, _)) = before.filter(|_| tied(&self.metad.state) != before) {
             self.check_flatten(branch);
         }
         match &command.op {

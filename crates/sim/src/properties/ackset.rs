@@ -9,7 +9,7 @@ use super::{IssuedRequest, PropertyState};
 use crate::cluster::inspect::Block;
 use crate::cluster::metad::CLUSTER;
 use crate::counts::Property;
-use crate::workload::layout::{blocks_of, whole_blocks_of};
+use crate::workload::layout::{block_at, blocks_of, whole_blocks_of};
 use crate::world::World;
 use proto::record::Checksum;
 use proto::{ChunkIndex, Map, Ticket};
@@ -78,6 +78,11 @@ impl World {
             let position = history.iter().position(|h| h.0 == ticket).unwrap_or(0);
             for m in config.in_sync() {
                 let Some(held) = self.stored_block(m.location, branch, chunk, block) else { continue };
+                // A clone stores no zeroes where its parent has no data.
+                let inherited =
+                    || self.inherited_block(self.volumes[volume].parent, block_at((chunk, block)));
+                let inherits_zero = held == Block::Absent && !matches!(inherited(), Some(Block::Data(_)));
+                let held = if inherits_zero { Block::Zero } else { held };
                 self.counts.checked(Property::AckSet, 1);
                 let good = history[position..].iter().any(|h| h.1 == held);
                 // An earlier request that was still in flight may have taken effect later.

@@ -13,7 +13,7 @@ use crate::world::World;
 use oracle::{Value, ZERO};
 use proto::limits::BLOCK;
 use proto::message::View;
-use proto::{BranchId, ChunkIndex, Generation, ReplicaLocation};
+use proto::{BranchId, ChunkIndex, Generation, Level, ReplicaLocation};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use volume::ReadPiece;
@@ -46,8 +46,17 @@ pub struct Image {
 #[derive(Debug, Default)]
 pub struct Cuts {
     pub images: BTreeMap<Key, Image>,
+    /// The images of released views that a volume was created from.
+    former_parents: BTreeMap<Key, Image>,
     /// The images that still lack blocks.
     incomplete: BTreeSet<Key>,
+}
+
+impl Cuts {
+    fn parent(&self, level: Level) -> Option<&Image> {
+        let key = (level.branch, level.generation);
+        self.images.get(&key).or_else(|| self.former_parents.get(&key))
+    }
 }
 
 impl World {
@@ -58,7 +67,11 @@ impl World {
         }
         let rows = self.snapshot_rows();
         let mut images = std::mem::take(&mut self.properties.cuts.images);
-        images.retain(|k, _| self.metad.state_for(k.0).retained(k.0).contains(k.1));
+        // The image of a former parent still tells what the absent blocks of its clones must read as.
+        let released = images.extract_if(.., |k, _| !self.metad.state_for(k.0).retained(k.0).contains(k.1));
+        let is_origin =
+            |k: &Key| self.volumes.iter().filter_map(|v| v.parent).any(|l| (l.branch, l.generation) == *k);
+        self.properties.cuts.former_parents.extend(released.filter(|(k, _)| is_origin(k)));
         self.properties.cuts.incomplete.retain(|k| images.contains_key(k));
         self.properties.cuts.images = images;
         for row in rows.iter().filter(|r| r.sealed) {
@@ -194,7 +207,7 @@ impl World {
                 let Some(level) = v.filter(|layout| (block + 1) * BLOCK as u64 <= layout.size) else {
                     return Ok(Some(zero));
                 };
-                let Some(parent) = self.properties.cuts.images.get(&(level.branch, level.generation)) else {
+                let Some(parent) = self.properties.cuts.parent(level) else {
                     return Err(("RETENTION", format!("{branch} has lost its parent's view {level:?}")));
                 };
                 let layout = self.volumes[parent.volume].layout;
@@ -216,6 +229,19 @@ impl World {
                 }
             }
         }
+    }
+
+    /// Returns what a branch with this parent reads where it has no block, if that is known.
+    pub fn inherited_block(&self, parent: Option<Level>, block: u64) -> Option<Block> {
+        let Some(level) = parent.filter(|level| (block + 1) * BLOCK as u64 <= level.size) else {
+            return Some(Block::Zero);
+        };
+        let image = self.properties.cuts.parent(level)?;
+        let layout = self.volumes[image.volume].layout;
+        if !(layout.first..layout.first + layout.blocks).contains(&block) {
+            return Some(Block::Zero);
+        }
+        image.seen.get(&locate_block(block)).map(|seen| seen.block)
     }
 
     /// Returns the known register values of a snapshot.

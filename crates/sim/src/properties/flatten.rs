@@ -1,39 +1,33 @@
-//! FLATTEN: when Raft detaches a clone from its parent, no in-sync replica has an absent block within the
-//! parent's size, in the head or in any retained view.
+//! FLATTEN: when Raft removes or replaces a clone's parent link, every block that an in-sync replica lacks, in
+//! the head or in any retained view, reads the same under the new link as under the old one.
 //!
-//! LIN and VIEWS detect the case in which a later power loss makes such a block absent again.
+//! LIN and VIEWS detect the case in which a later power loss makes a copied block absent again.
 
-use crate::cluster::effects::index_of;
+use crate::cluster::inspect::Block;
 use crate::counts::{Operator, Property};
-use crate::workload::layout::CHUNK_BLOCKS;
+use crate::workload::layout::locate_block;
 use crate::world::World;
+use proto::BranchId;
 use proto::message::View;
-use proto::{BranchId, ReplicaLocation};
-use store::view::BlockView;
 
 impl World {
     pub fn check_flatten(&mut self, branch: BranchId) {
         self.counts.operator(Operator::Detached);
-        let Some(row) = self.metad.state.branches().get(&branch) else { return };
-        let parent = row.parent.map_or(0, |l| l.size);
-        let blocks = parent.min(row.geometry.size).div_ceil(proto::limits::BLOCK as u64);
+        let Some(volume) = self.volume_of_branch(branch) else { return };
+        let (old, new) = (self.volumes[volume].parent, self.metad.state.branches()[&branch].parent_link());
         let kept = self.metad.state.retained(branch);
         let views: Vec<View> = kept.iter().map(View::At).chain([View::Head]).collect();
-        for (chunk, config) in self.metad.configurations(branch) {
-            let here = blocks.saturating_sub(u64::from(chunk.0) * CHUNK_BLOCKS).min(CHUNK_BLOCKS);
-            let here = u32::try_from(here).expect("a block index within a chunk fits in u32");
-            let trusted = |p: &ReplicaLocation| !self.in_doubt(*p, branch);
-            let members: Vec<ReplicaLocation> =
-                config.in_sync().map(|m| m.location).filter(trusted).collect();
-            for location in members {
-                let Some(store) = self.store(index_of(location.node), location.drive) else { continue };
-                let absent = |b: &u32, view| {
-                    store.block(branch, chunk, *b, view).is_some_and(|s| s.0 == BlockView::Absent)
+        self.counts.checked(Property::Flatten, 1);
+        for number in self.volumes[volume].layout.each() {
+            let both = self.inherited_block(old, number).zip(self.inherited_block(new, number));
+            let (chunk, block) = locate_block(number);
+            let differs = both.is_some_and(|(old, new)| old != new);
+            let Some(config) = self.metad.configuration(branch, chunk).filter(|_| differs) else { continue };
+            for location in config.in_sync().map(|m| m.location) {
+                let absent = |view: &&View| {
+                    self.stored_block_in(location, branch, chunk, block, **view) == Some(Block::Absent)
                 };
-                let lacks = |view: View| (0..here).find(|b| absent(b, view));
-                let found = views.iter().find_map(|v| Some((*v, lacks(*v)?)));
-                self.counts.checked(Property::Flatten, 1);
-                if let Some((view, block)) = found {
+                if let Some(view) = views.iter().find(absent).filter(|_| !self.in_doubt(location, branch)) {
                     let text = format!(
                         "{branch} {chunk} block {block} of {view:?} is absent on {} after the parent was detached",
                         location.drive

@@ -97,6 +97,10 @@ impl World {
         if let Some(r) = rows.iter().find(|r| r.hidden) {
             return Some(format!("a fork point without a clone remains: {r:?}"));
         }
+        let state = &self.metad.state;
+        if let Some(branch) = state.branches().keys().find(|b| state.due_consolidation(**b).is_some()) {
+            return Some(format!("{branch} has a hidden layer, but no consolidation has started"));
+        }
         let branches: Vec<BranchId> = self.metad.state.branches().keys().copied().collect();
         branches.into_iter().find_map(|b| self.pending_branch_work(b)).or_else(|| self.pending_garbage())
     }

@@ -174,8 +174,8 @@ impl GarbageCollector {
         self.enqueue(cx, replica, STEP_INTERVAL);
     }
 
-    /// Schedules the chain of `physical` if new blocks in it may have turned older entries into garbage.
-    pub fn schedule_older(&mut self, cx: &mut Context, physical: PhysicalExtent) {
+    /// Schedules `extent` if new blocks in its entry `physical` may have turned older entries into garbage.
+    pub fn schedule_older(&mut self, cx: &mut Context, extent: u32, physical: PhysicalExtent) {
         let (entry, records) = (cx.disk().table.get(physical), &cx.disk().records);
         // The replica may already be deleted, and its branch with it.
         if entry.older.is_none() || !records.is_live(entry.replica) {
@@ -183,17 +183,17 @@ impl GarbageCollector {
         }
         let branch = records.branch_of(entry.replica);
         if branch.has_list() && entry.generation <= branch.record.retention.head {
-            self.schedule(cx, entry.replica, u32::from(entry.extent));
+            self.schedule(cx, entry.replica, extent);
         }
     }
 
-    /// Schedules the chain of `physical` if that extent belongs to a sealed generation.
-    pub fn schedule_if_sealed(&mut self, cx: &mut Context, physical: PhysicalExtent) {
+    /// Schedules `extent` if its entry `physical` belongs to a sealed generation.
+    pub fn schedule_if_sealed(&mut self, cx: &mut Context, extent: u32, physical: PhysicalExtent) {
         let (entry, records) = (cx.disk().table.get(physical), &cx.disk().records);
         if records.is_live(entry.replica)
             && entry.generation < records.branch_of(entry.replica).record.retention.first_unsealed
         {
-            self.schedule(cx, entry.replica, u32::from(entry.extent));
+            self.schedule(cx, entry.replica, extent);
         }
     }
 
@@ -283,7 +283,7 @@ impl GarbageCollector {
             }
             for physical in garbage {
                 let generation = cx.disk().table.get(physical).generation;
-                if !can_free_now(cx, physical) {
+                if !can_free_now(cx, extent, physical) {
                     self.postpone(cx, replica, extent);
                 } else if physical.is_marker() {
                     markers.push((generation, extent));
@@ -340,10 +340,10 @@ fn take_scheduled(records: &mut Records, replica: ReplicaIndex, limit: usize) ->
 /// Returns true if no pending operation involves this piece of garbage, and everything that hides it is
 /// flushed. A power loss can drop an unflushed large write but keep a later drop entry, which would lose
 /// both the new and the old data.
-fn can_free_now(cx: &Context, garbage: PhysicalExtent) -> bool {
+fn can_free_now(cx: &Context, extent: u32, garbage: PhysicalExtent) -> bool {
     let disk = cx.disk();
     let entry = disk.table.get(garbage);
-    let chain = disk.table.walk(disk.newest(entry.replica, u32::from(entry.extent)));
+    let chain = disk.table.walk(disk.newest(entry.replica, extent));
     let mut newer = chain.take_while(|(physical, _)| *physical != garbage);
     matches!(entry.allocation, Allocation::Owned | Allocation::Unflushed | Allocation::Marker)
         && !cx.intake.has_pending_write(garbage)

@@ -8,11 +8,11 @@
 
 use super::crc_without;
 use proto::limits::NAME_MAX;
-use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
+use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, SECTOR};
 use proto::{
     BranchId, ChunkIndex, CommitIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation, Generations,
-    Geometry, Incarnation, Member, MemberState, NodeId, PageBuf, ReplicaLocation, Version, VolumeLabel,
-    Watermarks,
+    Geometry, Incarnation, Level, Member, MemberState, NodeId, PageBuf, Relink, ReplicaLocation, Version,
+    VolumeLabel, Watermarks,
 };
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -259,6 +259,8 @@ pub struct BranchRecord {
     pub generation: Generation,
     /// For a clone, the branch and generation that it was created from.
     pub parent: Option<(BranchId, Generation)>,
+    /// The link that has replaced the one to `parent`, after a flatten or a consolidation.
+    pub relink: Option<Relink>,
     /// The volume's size and chunk size.
     pub geometry: Geometry,
     /// The volume's newest label, for metadata recovery and salvage. At most [`NAME_MAX`] bytes of the name
@@ -377,7 +379,8 @@ struct RawBranch {
     kind: u8,
     chunk_shift: u8,
     name_length: u8,
-    in_trash: u8,
+    /// Bit 0: in the trash. Bit 1: the head is a view. Bits 4 to 7: the top bits of `relink_sectors`.
+    flags: u8,
     epoch: U32,
     branch: U64,
     holder: U32,
@@ -390,15 +393,16 @@ struct RawBranch {
     size: U64,
     parent: U64,
     parent_generation: U32,
-    reserved2: U32,
+    relink_from: U32,
     name: [u8; NAME_MAX],
     label_index: U64,
     list_index: U64,
     list_first_unsealed: U32,
     list_head: U32,
     list_last_incarnation: U64,
-    list_has_volume: U32,
-    reserved3: U32,
+    relink_parent: U64,
+    relink_generation: U32,
+    relink_sectors: U32,
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
@@ -507,7 +511,7 @@ impl RawBranch {
         raw.kind = KIND_BRANCH;
         raw.chunk_shift = branch.geometry.chunk_shift;
         raw.name_length = u8::try_from(length).expect("at most NAME_MAX");
-        raw.in_trash = branch.label.in_trash.into();
+        raw.flags = u8::from(branch.label.in_trash) | (u8::from(branch.retention.has_volume) << 1);
         raw.label_index = branch.label.as_of.0.into();
         raw.name[..length].copy_from_slice(&name[..length]);
         raw.epoch = branch.epoch.0.into();
@@ -524,17 +528,32 @@ impl RawBranch {
             raw.parent = parent.0.into();
             raw.parent_generation = generation.0.into();
         }
+        if let Some(Relink { from, parent }) = branch.relink {
+            raw.relink_from = from.0.into();
+            if let Some(level) = parent {
+                raw.relink_parent = level.branch.0.into();
+                raw.relink_generation = level.generation.0.into();
+                let [a, b, c, d, top, ..] = (level.size / SECTOR as u64).to_le_bytes();
+                raw.relink_sectors = U32::from_bytes([a, b, c, d]);
+                raw.flags |= top << 4;
+            }
+        }
         raw.list_index = branch.retention.index.0.into();
         raw.list_first_unsealed = branch.retention.first_unsealed.0.into();
         raw.list_head = branch.retention.head.0.into();
         raw.list_last_incarnation = branch.retention.last_incarnation.0.into();
-        raw.list_has_volume = u32::from(branch.retention.has_volume).into();
         raw
     }
     fn record(&self) -> Option<BranchRecord> {
         let name = self.name.get(..usize::from(self.name_length))?;
         let parent = (self.parent_generation.get() != 0)
             .then(|| (BranchId(self.parent.get()), Generation(self.parent_generation.get())));
+        let level = (self.relink_generation.get() != 0).then(|| Level {
+            branch: BranchId(self.relink_parent.get()),
+            generation: Generation(self.relink_generation.get()),
+            size: ((u64::from(self.flags >> 4) << 32) | u64::from(self.relink_sectors.get())) * SECTOR as u64,
+        });
+        let from = Generation(self.relink_from.get());
         let record = BranchRecord {
             branch: BranchId(self.branch.get()),
             epoch: Epoch(self.epoch.get()),
@@ -546,10 +565,11 @@ impl RawBranch {
             clear_seq: self.clear_seq.get(),
             generation: Generation(self.generation.get()),
             parent,
+            relink: (from.0 != 0).then_some(Relink { from, parent: level }),
             geometry: Geometry { size: self.size.get(), chunk_shift: self.chunk_shift },
             label: VolumeLabel {
                 name: std::str::from_utf8(name).ok()?.to_owned(),
-                in_trash: self.in_trash != 0,
+                in_trash: self.flags & 1 != 0,
                 as_of: CommitIndex(self.label_index.get()),
             },
             retention: RetentionRecord {
@@ -557,7 +577,7 @@ impl RawBranch {
                 first_unsealed: Generation(self.list_first_unsealed.get()),
                 head: Generation(self.list_head.get()),
                 last_incarnation: Incarnation(self.list_last_incarnation.get()),
-                has_volume: self.list_has_volume.get() != 0,
+                has_volume: self.flags & 2 != 0,
             },
         };
         (record.geometry.is_valid() && record.retention.is_possible()).then_some(record)
@@ -704,6 +724,9 @@ mod tests {
                 watermarks: Watermarks { committed: Version::new(Epoch(1), numbers[3]), durable: Version::new(Epoch(1), numbers[4]) },
                 clear_seq: numbers[5], generation: Generation(small[4]),
                 parent: parent.then(|| (BranchId(numbers[6]), Generation(small[5].max(1)))),
+                relink: is_complete.then(|| Relink { from: Generation(small[3].max(1)), parent: has_volume.then(|| Level {
+                    branch: BranchId(numbers[1]), generation: Generation(small[2].max(1)), size: if parent { VOLUME_SIZE_MAX } else { (numbers[4] % VOLUME_SIZE_MAX) & !511 },
+                }) }),
                 geometry: Geometry { size: numbers[7] % VOLUME_SIZE_MAX, chunk_shift: 24 }, retention,
                 label: VolumeLabel { name: "v".repeat(NAME_MAX), in_trash: parent, as_of: CommitIndex(numbers[5]) },
             });

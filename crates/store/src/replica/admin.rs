@@ -20,7 +20,7 @@ use proto::limits::{CHUNK_SHIFT_MAX, CHUNK_SHIFT_MIN, NAME_MAX, REPORT_RUNS_MAX}
 use proto::message::{
     BranchInfo, ChunkRecord, FenceReport, Reply, ReportedRun, Request, ResyncAttempt, Scope,
 };
-use proto::{BranchId, Configuration, Generation, Incarnation, LogIndex, NodeId, Refusal, Version};
+use proto::{BranchId, Configuration, Generation, Incarnation, LogIndex, NodeId, Refusal, Relink, Version};
 use std::collections::BTreeSet;
 
 /// Maximum deleted incarnations remembered.
@@ -307,6 +307,7 @@ fn upsert_branch(cx: &mut Context, scope: &Scope, info: &BranchInfo) {
         record.label.update(&info.label);
         record.geometry = info.geometry;
         record.generation = record.generation.max(info.generation);
+        record.relink = Relink::furthest(record.relink.into_iter().chain(info.relink));
         return;
     }
     let slot = records.add_branch(BranchRecord {
@@ -317,6 +318,7 @@ fn upsert_branch(cx: &mut Context, scope: &Scope, info: &BranchInfo) {
         clear_seq: journal.next_seq(),
         generation: info.generation,
         parent: info.parent,
+        relink: info.relink,
         geometry: info.geometry,
         label: info.label.clone(),
         retention: RetentionRecord::default(),

@@ -186,10 +186,11 @@ impl Disk {
                 };
                 self.map(replica, *range, state, *view)
             }
-            Request::FindAbsent { views, include_head, blocks } => {
+            Request::FindAbsent { views, include_head, ranges } => {
                 let replica = self.check_session(scope, false)?;
                 self.check_views(replica, views)?;
-                Reply::Absence { any: self.any_absent(replica, views, *include_head, *blocks) }
+                ranges.iter().try_for_each(|range| self.check_range(replica, *range))?;
+                Reply::Absence { any: self.any_absent(replica, views, *include_head, ranges) }
             }
             Request::Usage => {
                 let replica = self.check_replica(scope)?;
@@ -288,23 +289,19 @@ impl Disk {
         Reply::Map { runs }
     }
 
-    /// Returns true if any of the chunk's first `blocks` blocks is absent in any of the views. Blocks beyond
-    /// the end of the volume are ignored.
-    fn any_absent(&self, replica: ReplicaIndex, views: &Generations, head: bool, blocks: u32) -> bool {
-        let state = self.records.replica(replica);
-        let geometry = self.records.branch_of(replica).record.geometry;
-        let begin = geometry.offset(state.record.chunk, 0);
-        let bytes = geometry.size.saturating_sub(begin).min(geometry.chunk_bytes());
-        let in_volume = u32::try_from(bytes.div_ceil(proto::limits::BLOCK as u64)).expect("at most a chunk");
-        let blocks = blocks.min(in_volume);
+    /// Returns true if any block in `ranges` is absent in any of the views.
+    fn any_absent(
+        &self,
+        replica: ReplicaIndex,
+        views: &Generations,
+        head: bool,
+        ranges: &[BlockRange],
+    ) -> bool {
         // A block present in the oldest view is present in all later ones, so checking that view is enough.
         let Some(oldest) = views.iter().next().map(View::At).or(head.then_some(View::Head)) else {
             return false;
         };
-        (0..blocks.div_ceil(BLOCKS_PER_EXTENT)).any(|extent| {
-            let states = self.visible_blocks(state.index.get(extent), oldest);
-            let count = (blocks - extent * BLOCKS_PER_EXTENT).min(BLOCKS_PER_EXTENT) as usize;
-            states[..count].iter().any(|s| s.0 == Presence::Absent)
-        })
+        let mut blocks = ranges.iter().flat_map(|range| range.first..range.end());
+        blocks.any(|block| self.lookup(replica, block, oldest).state == BlockState::Absent)
     }
 }

@@ -256,13 +256,13 @@ impl Allocator {
         scope: &Scope,
         probe: SpaceProbe,
     ) -> Result<(bool, bool), Refusal> {
-        let (disk, SpaceProbe { generation, range, zero }) = (cx.disk(), probe);
+        let (disk, SpaceProbe { generation, range, zero, .. }) = (cx.disk(), probe);
         let replica = disk.check_replica(scope)?;
         if range.end() > disk.chunk_blocks(replica) {
             return Err(Refusal::Invalid);
         }
         if zero {
-            return Ok((self.reserve_for_discard(cx, source, replica, generation, range), false));
+            return Ok((self.reserve_for_discard(cx, source, replica, probe), false));
         }
         let mut extents = range.extent()..range.end().div_ceil(BLOCKS_PER_EXTENT);
         let allocated = extents.clone().all(|extent| disk.find(replica, extent, generation).is_some());
@@ -364,8 +364,7 @@ impl Allocator {
         cx: &Context,
         source: Source,
         replica: ReplicaIndex,
-        generation: Generation,
-        range: BlockRange,
+        SpaceProbe { generation, range, optional, .. }: SpaceProbe,
     ) -> bool {
         let (disk, now) = (cx.disk(), cx.now);
         self.reservations
@@ -373,11 +372,15 @@ impl Allocator {
         let ZeroPlan { partial, whole, .. } = disk.plan_zero(replica, generation, range);
         let (extents, slots) = if self.can_add_markers(cx, replica, generation, &whole) {
             (partial.len() as u64, disk.marker_slots_needed(replica, generation, &whole))
+        } else if optional && !whole.is_empty() {
+            // Physical extents in place of markers would let one large discard fill the drive.
+            return false;
         } else {
             ((partial.len() + whole.len()) as u64, 0)
         };
         // Half of the emergency reserve stays available for the rewrites of session recovery.
-        if extents > 0 && free_extents(disk) < self.committed(now) + emergency_reserve(disk) / 2 + extents {
+        let withheld = if optional { self.headroom(disk) } else { emergency_reserve(disk) / 2 };
+        if extents > 0 && free_extents(disk) < self.committed(now) + withheld + extents {
             return false;
         }
         if extents > 0 || slots > 0 {

@@ -14,14 +14,16 @@
 //! - A marker is cleared only if that changes no view, and no fence report needs it any more.
 
 use crate::format::page::{EXTENTS_PER_WINDOW, ZeroBits};
-use crate::ids::ReplicaIndex;
+use crate::ids::{PhysicalExtent, ReplicaIndex};
+use crate::space::table::MarkerState;
 use crate::state::Disk;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::{BlockRange, Generation};
 use std::collections::BTreeMap;
 
-/// Any drive may hold this many markers in memory. Larger drives may hold one per two physical extents.
-const MIN_MARKER_LIMIT: u32 = 65_536;
+/// A drive's table may have this many entries for markers, plus one per physical extent. That suffices to hide
+/// everything on the drive, and the markers that hide only a parent share their entries.
+const SPARE_MARKERS: usize = 65_536;
 
 /// The logical extents for which a discard has to store something new.
 ///
@@ -42,17 +44,41 @@ impl Disk {
     pub(crate) fn load_markers(&mut self) {
         for replica in self.records.replicas().map(|(index, _)| index).collect::<Vec<_>>() {
             for ((generation, number), window) in self.records.replica(replica).markers.clone() {
+                let state = MarkerState { replica, generation, version: window.version, seq: 0 };
+                let mut shared = None;
                 for extent in extents_in_window(number, &window.bits) {
-                    let marker = self.table.add_marker(replica, extent, generation, 0);
-                    self.table.get_mut(marker).set_version(window.version);
-                    self.link(marker);
+                    self.set_marker(extent, state, &mut shared);
                 }
             }
         }
     }
 
+    /// Enters a marker into the chain of a logical extent. See `Table::set_marker` for `shared`.
+    pub(crate) fn set_marker(
+        &mut self,
+        extent: u32,
+        state: MarkerState,
+        shared: &mut Option<PhysicalExtent>,
+    ) -> PhysicalExtent {
+        let replica = self.records.replica_mut(state.replica);
+        replica.newest = replica.newest.max(state.version);
+        self.table.set_marker(&mut replica.index, extent, state, shared)
+    }
+
     pub(crate) fn has_memory_for_markers(&self, additional: usize) -> bool {
-        self.table.marker_count() + additional <= (self.table.len() / 2).max(MIN_MARKER_LIMIT) as usize
+        self.table.marker_count() + additional <= self.table.len() as usize + SPARE_MARKERS
+    }
+
+    /// Returns true if the entry below `generation` is a marker of a sealed generation. Zeroes on top of it
+    /// hide nothing, and storing them would add a marker for each snapshot of a regularly trimmed volume.
+    fn rests_on_marker(&self, replica: ReplicaIndex, extent: u32, generation: Generation) -> bool {
+        let first_unsealed = self.records.branch_of(replica).record.retention.first_unsealed;
+        let below = self.table.walk(self.newest(replica, extent)).find(|(_, e)| e.generation < generation);
+        below.is_some_and(|(physical, entry)| {
+            physical.is_marker()
+                && entry.generation < first_unsealed
+                && self.records.replica(replica).has_marker(entry.generation, extent)
+        })
     }
 
     /// Returns the number of new record slots needed to give these extents markers.
@@ -92,7 +118,9 @@ impl Disk {
             // fetch may clear.
             if has_marker && (whole || state.attempt.is_none()) {
                 plan.marked.push(extent);
-            } else if always_hides || has_marker || self.has_older(replica, extent, generation) {
+            } else if (always_hides || has_marker || self.has_older(replica, extent, generation))
+                && (state.attempt.is_some() || !self.rests_on_marker(replica, extent, generation))
+            {
                 if whole { &mut plan.whole } else { &mut plan.partial }.push(extent);
             }
         };

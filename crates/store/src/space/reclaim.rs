@@ -33,16 +33,52 @@ enum Verdict {
     Keep,
 }
 
+/// An entry of the table that may have no purpose left.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Candidate {
+    Extent(PhysicalExtent),
+    /// The marker of a logical extent in one generation. Its entry may be shared, and may be replaced.
+    Marker(ReplicaIndex, Generation, u32),
+}
+
+impl Candidate {
+    /// Returns the logical extent and the current table entry, if there still is one.
+    fn resolve(self, disk: &Disk) -> Option<(u32, PhysicalExtent)> {
+        match self {
+            Candidate::Extent(physical) => Some((disk.table.get(physical).extent.into(), physical)),
+            Candidate::Marker(replica, ..) if !disk.records.is_live(replica) => None,
+            Candidate::Marker(replica, generation, extent) => {
+                Some((extent, disk.find_marker(replica, extent, generation)?))
+            }
+        }
+    }
+}
+
 /// The queue of extents and markers that may hold no data.
 #[derive(Default)]
 pub(crate) struct Reclaimer {
-    queue: VecDeque<PhysicalExtent>,
+    queue: VecDeque<Candidate>,
     /// The members of `queue`. Without this set, a guest that repeats a discard would grow the queue forever.
-    queued: Set<PhysicalExtent>,
+    queued: Set<Candidate>,
 }
 
 impl Reclaimer {
-    pub fn add(&mut self, candidate: PhysicalExtent) {
+    /// Queues a physical extent.
+    pub fn add(&mut self, physical: PhysicalExtent) {
+        self.push(Candidate::Extent(physical));
+    }
+
+    /// Queues a physical extent or zero marker in the chain of `extent`.
+    pub fn add_entry(&mut self, disk: &Disk, extent: u32, physical: PhysicalExtent) {
+        if physical.is_marker() {
+            let entry = disk.table.get(physical);
+            self.push(Candidate::Marker(entry.replica, entry.generation, extent));
+        } else {
+            self.add(physical);
+        }
+    }
+
+    fn push(&mut self, candidate: Candidate) {
         if self.queued.insert(candidate) {
             self.queue.push_back(candidate);
         }
@@ -53,17 +89,23 @@ impl Reclaimer {
         let is_empty = |physical: &PhysicalExtent| {
             disk.table.get(*physical).allocation == Allocation::Owned && disk.holds_no_data(*physical)
         };
-        disk.table
-            .used_extents()
-            .filter(is_empty)
-            .chain(disk.table.markers())
-            .for_each(|candidate| self.add(candidate));
+        disk.table.used_extents().filter(is_empty).for_each(|physical| self.add(physical));
+        for (index, replica) in disk.records.replicas().filter(|(_, replica)| !replica.markers.is_empty()) {
+            // A clone may have very many markers, and needs all that have nothing above them.
+            let has_parent = disk.has_parent(index);
+            for (extent, newest) in replica.index.range(0, u32::MAX) {
+                let chain = disk.table.walk(newest).skip(usize::from(has_parent));
+                for (marker, _) in chain.filter(|(physical, _)| physical.is_marker()) {
+                    self.add_entry(disk, extent, marker);
+                }
+            }
+        }
     }
 
     /// Reconsiders `newer` after the entry below it was removed, because it may have nothing left to hide.
-    pub fn on_older_removed(&mut self, disk: &Disk, newer: Option<PhysicalExtent>) {
+    pub fn on_older_removed(&mut self, disk: &Disk, extent: u32, newer: Option<PhysicalExtent>) {
         if let Some(newer) = newer.filter(|newer| !disk.table.get(*newer).states.any_data()) {
-            self.add(newer);
+            self.add_entry(disk, extent, newer);
         }
     }
 
@@ -80,13 +122,13 @@ impl Reclaimer {
         for _ in 0..self.queue.len().min(limit) {
             let Some(candidate) = self.queue.pop_front() else { break };
             self.queued.remove(&candidate);
-            match examine(cx, candidate, out_of_space) {
+            let Some((extent, physical)) = candidate.resolve(cx.disk()) else { continue };
+            match examine(cx, extent, physical, out_of_space) {
                 Verdict::Keep => {}
-                Verdict::Later => self.add(candidate),
+                Verdict::Later => self.push(candidate),
                 verdict => {
-                    let TableEntry { replica, generation, extent, .. } = *cx.disk().table.get(candidate);
-                    let extent = u32::from(extent);
-                    if candidate.is_marker() {
+                    let TableEntry { replica, generation, .. } = *cx.disk().table.get(physical);
+                    if physical.is_marker() {
                         markers.entry(replica).or_default().push((generation, extent));
                     } else {
                         groups
@@ -113,10 +155,9 @@ impl Reclaimer {
         for (replica, list) in markers {
             if cx.disk().records.replica(replica).pending_marker_changes > 0 {
                 // A conversion above may depend on one of these markers, so the verdicts are out of date.
-                let retry = list
-                    .iter()
-                    .filter_map(|(generation, extent)| cx.disk().find_marker(replica, *extent, *generation));
-                retry.for_each(|candidate| self.add(candidate));
+                for (generation, extent) in list {
+                    self.push(Candidate::Marker(replica, generation, extent));
+                }
             } else {
                 cx.clear_marker_list(replica, &list);
             }
@@ -146,11 +187,9 @@ fn convert_to_markers(
 }
 
 /// Decides what to do with a candidate. `out_of_space` is true if writes are being refused for lack of space.
-fn examine(cx: &Context, candidate: PhysicalExtent, out_of_space: bool) -> Verdict {
+fn examine(cx: &Context, extent: u32, candidate: PhysicalExtent, out_of_space: bool) -> Verdict {
     let disk = cx.disk();
-    if !disk.table.exists(candidate) {
-        return Verdict::Keep;
-    }
+
     let entry = disk.table.get(candidate);
     let flushed = matches!(entry.allocation, Allocation::Owned | Allocation::Marker);
     // A replica that is being deleted may no longer have a branch record.
@@ -168,7 +207,7 @@ fn examine(cx: &Context, candidate: PhysicalExtent, out_of_space: bool) -> Verdi
         let has_own_marker =
             entry.older.is_marker() && disk.table.get(entry.older).generation == entry.generation;
         return match (candidate.is_marker(), all_zero || has_own_marker, replica.attempt.is_none()) {
-            (true, _, _) => examine_hiding_marker(disk, entry),
+            (true, _, _) => examine_hiding_marker(disk, extent, entry),
             (false, false, _) => Verdict::Keep,
             (false, true, true) => Verdict::ConvertToMarker,
             (false, true, false) => Verdict::Later,
@@ -189,8 +228,8 @@ fn examine(cx: &Context, candidate: PhysicalExtent, out_of_space: bool) -> Verdi
 
 /// A marker that hides older data may be freed only if the physical extent of its own generation has all 16
 /// blocks. That extent must be flushed, because a power loss can still drop an unflushed large write.
-fn examine_hiding_marker(disk: &Disk, marker: &TableEntry) -> Verdict {
-    let own = disk.find(marker.replica, u32::from(marker.extent), marker.generation);
+fn examine_hiding_marker(disk: &Disk, extent: u32, marker: &TableEntry) -> Verdict {
+    let own = disk.find(marker.replica, extent, marker.generation);
     // An extent without data does not count, because it will itself be replaced by the marker.
     match own.filter(|own| disk.present_mask(*own) == u16::MAX && disk.has_data(*own)) {
         Some(own) if disk.table.get(own).allocation == Allocation::Owned => Verdict::Free,

@@ -4,13 +4,15 @@
 //!
 //! The entries of one logical extent form a *chain*, linked from the newest generation to the oldest. A
 //! replica's [`ExtentIndex`] points at the start of each chain. Zero markers (see [`super::markers`]) have
-//! entries too, and appear in the chains as extents of sixteen zero blocks that occupy no space.
+//! entries too, and appear in the chains as extents of sixteen zero blocks that occupy no space. Chains that
+//! end in equal markers share one entry, so a discarded range of a clone takes four bytes per extent.
 //!
 //! # Invariants
 //!
 //! - A freed extent keeps its entry until the journal entry that frees it is flushed, because its table page
 //!   must show it as owned until then.
 //! - A freed extent is reallocated only after that flush, and only when no I/O on it is in flight.
+//! - A shared marker is the oldest entry of each of its chains, and never changes.
 
 use crate::format::page::States;
 use crate::ids::{PhysicalExtent, ReplicaIndex};
@@ -53,7 +55,8 @@ pub struct TableEntry {
     seq: [u32; 2],
     /// The next entry in the chain, which belongs to an older generation or is this generation's zero marker.
     pub older: PhysicalExtent,
-    /// Index of the logical extent within the chunk, which has at most 65,536 extents.
+    /// Index of the logical extent within the chunk, which has at most 65,536 extents. It is 0 for a zero
+    /// marker, which may belong to several.
     pub extent: u16,
     pub allocation: Allocation,
 }
@@ -98,11 +101,23 @@ struct Pins {
     blocks: [u32; proto::limits::BLOCKS_PER_EXTENT as usize],
 }
 
+/// The contents of a zero marker.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct MarkerState {
+    pub replica: ReplicaIndex,
+    pub generation: Generation,
+    pub version: Version,
+    /// The batch that last set the marker.
+    pub seq: u64,
+}
+
 /// A zero marker.
+#[derive(Clone, Copy)]
 struct Marker {
     entry: TableEntry,
-    /// The batch that last set the marker.
     seq: u64,
+    /// The number of chains that contain the marker.
+    chains: u32,
 }
 
 /// Entries per segment. One segment covers 64 MiB of the drive.
@@ -186,46 +201,22 @@ impl Table {
     fn memory(&self) -> usize {
         self.segments.iter().flatten().count() * size_of::<[TableEntry; SEGMENT]>()
     }
-    /// Returns the number of zero markers.
+    /// Returns the number of entries for zero markers. A shared marker counts once.
     pub fn marker_count(&self) -> usize {
         self.markers.len()
     }
-    /// Returns all zero markers.
-    pub fn markers(&self) -> impl Iterator<Item = PhysicalExtent> + '_ {
-        self.markers.iter().map(|(i, _)| marker_with_key(i))
+    /// Returns all zero markers, each with the number of chains that contain it.
+    pub fn markers(&self) -> impl Iterator<Item = (PhysicalExtent, u32)> + '_ {
+        self.markers.iter().map(|(key, marker)| (marker_with_key(key), marker.chains))
     }
-    /// Returns true unless `physical` refers to a zero marker that has been removed.
-    pub fn exists(&self, physical: PhysicalExtent) -> bool {
-        physical < PhysicalExtent::FIRST_MARKER || self.markers.contains(marker_key(physical))
-    }
-    /// Creates a zero marker that batch `seq` set. The caller links it into its chain.
-    pub fn add_marker(
-        &mut self,
-        replica: ReplicaIndex,
-        extent: u32,
-        generation: Generation,
-        seq: u64,
-    ) -> PhysicalExtent {
-        let entry = TableEntry {
-            states: States::ALL_ZERO,
-            replica,
-            generation,
-            extent: u16::try_from(extent).expect("a chunk has at most 65,536 extents"),
-            allocation: Allocation::Marker,
-            ..TableEntry::FREE
-        };
-        marker_with_key(self.markers.insert(Marker { entry, seq }))
-    }
-    /// Removes a zero marker that is no longer linked.
-    pub fn remove_marker(&mut self, physical: PhysicalExtent) {
-        self.markers.remove(marker_key(physical));
-    }
-    /// Returns the batch that last set a zero marker.
-    pub fn marker_seq(&self, physical: PhysicalExtent) -> u64 {
-        self.markers[marker_key(physical)].seq
-    }
-    pub fn set_marker_seq(&mut self, physical: PhysicalExtent, seq: u64) {
-        self.markers[marker_key(physical)].seq = seq;
+    pub fn marker_state(&self, marker: PhysicalExtent) -> MarkerState {
+        let Marker { entry, seq, .. } = &self.markers[marker_key(marker)];
+        MarkerState {
+            replica: entry.replica,
+            generation: entry.generation,
+            version: entry.version(),
+            seq: *seq,
+        }
     }
     /// Returns the number of extents that can be allocated now.
     pub fn free_count(&self) -> u32 {
@@ -552,45 +543,92 @@ impl Table {
         (entry.generation == generation).then_some(physical)
     }
 
-    /// Inserts an entry into its chain, or returns false if the chain already has one of the same kind and
-    /// generation. A zero marker goes directly below the physical extent of its generation.
+    /// Inserts a physical extent into its chain, or returns false if the chain already has one of the same
+    /// generation.
     #[must_use]
     pub fn try_link(&mut self, index: &mut ExtentIndex, physical: PhysicalExtent) -> bool {
         let (extent, generation) = (u32::from(self.get(physical).extent), self.get(physical).generation);
-        let is_newer = |entry: &TableEntry, at: PhysicalExtent| {
-            entry.generation > generation
-                || (entry.generation == generation && physical.is_marker() && !at.is_marker())
-        };
-        let mut newer = PhysicalExtent::NONE;
-        let mut at = index.get(extent);
-        while at.is_some() && is_newer(self.get(at), at) {
-            newer = at;
-            at = self.get(at).older;
-        }
-        if at.is_some() && self.get(at).generation == generation && at.is_marker() == physical.is_marker() {
+        if self.find(index, extent, generation).is_some() {
             return false;
         }
-        self.get_mut(physical).older = at;
-        if newer.is_none() {
-            index.set(extent, physical)
-        } else {
-            self.get_mut(newer).older = physical
-        }
+        let older = self.walk(index.get(extent)).find(|(_, entry)| entry.generation <= generation);
+        let older = older.map_or(PhysicalExtent::NONE, |(older, _)| older);
+        self.get_mut(physical).older = older;
+        self.redirect(index, extent, older, physical);
         true
     }
-    /// Removes an entry from its chain.
-    pub fn unlink(&mut self, index: &mut ExtentIndex, physical: PhysicalExtent) {
-        let (extent, next) = (u32::from(self.get(physical).extent), self.get(physical).older);
-        let mut at = index.get(extent);
-        if at == physical {
-            index.set(extent, next);
-            return;
+
+    /// Gives a logical extent a zero marker, directly below the physical extent of the same generation. It
+    /// replaces any marker of that generation.
+    ///
+    /// `shared` carries a marker from one call to the next, for neighbouring extents to share. It must start
+    /// as `None`, and is valid only as long as each call is for another extent.
+    pub fn set_marker(
+        &mut self,
+        index: &mut ExtentIndex,
+        extent: u32,
+        state: MarkerState,
+        shared: &mut Option<PhysicalExtent>,
+    ) -> PhysicalExtent {
+        let MarkerState { replica, generation, version, seq } = state;
+        if let Some(old) = self.find_marker(index, extent, generation) {
+            self.unlink(index, extent, old);
         }
-        while at.is_some() && self.get(at).older != physical {
-            at = self.get(at).older;
+        let older = self.walk(index.get(extent)).find(|(_, entry)| entry.generation < generation);
+        let older = older.map_or(PhysicalExtent::NONE, |(older, _)| older);
+        let marker = shared.filter(|shared| older.is_none() && self.marker_state(*shared) == state);
+        let marker = marker.unwrap_or_else(|| {
+            let (states, allocation) = (States::ALL_ZERO, Allocation::Marker);
+            let mut entry = TableEntry { states, replica, generation, older, allocation, ..TableEntry::FREE };
+            entry.set_version(version);
+            marker_with_key(self.markers.insert(Marker { entry, seq, chains: 0 }))
+        });
+        self.markers[marker_key(marker)].chains += 1;
+        if older.is_none() {
+            *shared = Some(marker);
         }
-        assert!(at.is_some(), "{physical:?} is missing from its chain");
-        self.get_mut(at).older = next;
+        self.redirect(index, extent, older, marker);
+        marker
+    }
+
+    /// Removes an entry from the chain of a logical extent. A zero marker ends with its last chain.
+    pub fn unlink(&mut self, index: &mut ExtentIndex, extent: u32, physical: PhysicalExtent) {
+        self.redirect(index, extent, physical, self.get(physical).older);
+        if physical.is_marker() {
+            let marker = &mut self.markers[marker_key(physical)];
+            marker.chains -= 1;
+            if marker.chains == 0 {
+                self.markers.remove(marker_key(physical));
+            }
+        }
+    }
+
+    /// Returns the entry directly above `physical` in the chain of a logical extent.
+    pub fn newer(
+        &self,
+        index: &ExtentIndex,
+        extent: u32,
+        physical: PhysicalExtent,
+    ) -> Option<PhysicalExtent> {
+        self.walk(index.get(extent)).find(|(_, entry)| entry.older == physical).map(|(newer, _)| newer)
+    }
+
+    /// Makes the link of a chain that points at `from` point at `to`. If that link belongs to a shared
+    /// marker, the chain gets a copy of its own.
+    fn redirect(&mut self, index: &mut ExtentIndex, extent: u32, from: PhysicalExtent, to: PhysicalExtent) {
+        if index.get(extent) == from {
+            return index.set(extent, to);
+        }
+        let newer = self.newer(index, extent, from).expect("the entry is in the chain");
+        if newer.is_marker() && self.markers[marker_key(newer)].chains > 1 {
+            let original = &mut self.markers[marker_key(newer)];
+            original.chains -= 1;
+            let copy = Marker { entry: TableEntry { older: to, ..original.entry }, chains: 1, ..*original };
+            let copy = marker_with_key(self.markers.insert(copy));
+            self.redirect(index, extent, newer, copy);
+        } else {
+            self.get_mut(newer).older = to;
+        }
     }
 }
 
@@ -599,6 +637,10 @@ mod tests {
     use super::*;
 
     const REPLICA: ReplicaIndex = ReplicaIndex(0);
+
+    fn marker_state(generation: u32) -> MarkerState {
+        MarkerState { replica: REPLICA, generation: Generation(generation), version: Version::ZERO, seq: 1 }
+    }
 
     fn empty_table(n: u32) -> Table {
         let mut table = Table::new(n);
@@ -670,7 +712,7 @@ mod tests {
             |table: &Table, index: &ExtentIndex, g| table.find(index, 9, Generation(g)).map(|found| found.0);
         assert_eq!(at(&table, &index, 4), None);
         assert_eq!([3, 2, 1].map(|g| at(&table, &index, g)), [Some(2), Some(0), Some(1)]);
-        table.unlink(&mut index, PhysicalExtent(0));
+        table.unlink(&mut index, 9, PhysicalExtent(0));
         assert_eq!([3, 2, 1].map(|g| at(&table, &index, g)), [Some(2), None, Some(1)]);
         assert_eq!(index.range(0, 4096).collect::<Vec<_>>(), [(9, PhysicalExtent(2))]);
         assert_eq!(index.range(10, 4096).count(), 0);
@@ -680,8 +722,7 @@ mod tests {
     fn a_marker_is_linked_below_the_extent_of_its_generation() {
         let mut table = empty_table(4);
         let mut index = ExtentIndex::default();
-        let first = table.add_marker(REPLICA, 9, Generation(2), 1);
-        assert!(table.try_link(&mut index, first));
+        let first = table.set_marker(&mut index, 9, marker_state(2), &mut None);
         assert_eq!(
             (table.find(&index, 9, Generation(2)), table.find_marker(&index, 9, Generation(2))),
             (None, Some(first))
@@ -695,15 +736,28 @@ mod tests {
             (Some(PhysicalExtent(1)), Some(first))
         );
         assert_eq!((table.get(PhysicalExtent(1)).older, table.get(first).older), (first, PhysicalExtent(0)));
-        let late = table.add_marker(REPLICA, 9, Generation(3), 1);
-        assert!(table.try_link(&mut index, late));
+        let late = table.set_marker(&mut index, 9, marker_state(3), &mut None);
         assert_eq!((table.get(PhysicalExtent(2)).older, table.get(late).older), (late, PhysicalExtent(1)));
-        let twice = table.add_marker(REPLICA, 9, Generation(3), 1);
-        assert!(!table.try_link(&mut index, twice));
-        table.unlink(&mut index, late);
-        table.remove_marker(late);
-        assert!(!table.exists(late) && table.find_marker(&index, 9, Generation(3)).is_none());
-        assert_eq!((table.len(), table.marker_count()), (4, 2));
+        let again = table.set_marker(&mut index, 9, marker_state(3), &mut None);
+        assert_eq!(table.marker_count(), 2, "the new marker replaces the old one");
+        table.unlink(&mut index, 9, again);
+        assert_eq!((table.find_marker(&index, 9, Generation(3)), table.marker_count()), (None, 1));
+    }
+
+    #[test]
+    fn a_shared_marker_is_copied_when_one_chain_gets_an_older_entry() {
+        let mut table = empty_table(4);
+        let (mut index, mut shared) = (ExtentIndex::default(), None);
+        for extent in 0..1024 {
+            table.set_marker(&mut index, extent, marker_state(2), &mut shared);
+        }
+        for (extent, generation) in [(7, 3), (7, 1), (8, 3)] {
+            let physical = table.reserve(REPLICA, extent, Generation(generation)).unwrap();
+            assert!(table.try_link(&mut index, physical));
+        }
+        let chain = |extent| table.walk(index.get(extent)).map(|(_, e)| e.generation.0).collect::<Vec<_>>();
+        assert_eq!([6, 7, 8].map(chain), [vec![2], vec![3, 2, 1], vec![3, 2]]);
+        assert_eq!(table.markers().map(|(_, chains)| chains).collect::<Vec<_>>(), [1023, 1]);
     }
 
     #[test]

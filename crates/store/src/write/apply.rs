@@ -8,7 +8,7 @@ use crate::format::page::States;
 use crate::ids::{BlockRef, PhysicalExtent, ReplicaIndex, SlotIndex, blocks_in};
 use crate::journal::overlay::{Block, Content, Writeback};
 use crate::space::markers::extents_in_window;
-use crate::space::table::Allocation;
+use crate::space::table::{Allocation, MarkerState};
 use crate::state::Disk;
 use crate::store::Store;
 use crate::write::op::{MarkerChange, Op};
@@ -179,43 +179,39 @@ impl Store {
     fn apply_markers(&mut self, change: &MarkerChange, seq: u64) {
         let MarkerChange { replica, generation, .. } = *change;
         self.cx.disk_mut().records.replica_mut(replica).pending_marker_changes -= 1;
+        let mut shared = None;
         for extent in extents_in_window(change.window, &change.bits) {
             let existing = self.cx.disk().find_marker(replica, extent, generation);
             let Some(version) = change.version.map(|version| self.version_after_discard(version)) else {
-                existing.into_iter().for_each(|marker| self.free_marker(marker));
+                existing.into_iter().for_each(|marker| self.free_marker(extent, marker));
                 continue;
             };
             let disk = self.cx.disk_mut();
-            let marker = existing.unwrap_or_else(|| {
-                let marker = disk.table.add_marker(replica, extent, generation, 0);
-                disk.link(marker);
-                marker
-            });
-            let version = disk.table.get(marker).version().max(version);
-            disk.table.get_mut(marker).set_version(version);
-            disk.note_version(marker, version);
-            if !change.moved {
-                disk.table.set_marker_seq(marker, seq);
-            }
+            let old = existing.map(|marker| disk.table.marker_state(marker));
+            let version = old.map_or(version, |old| old.version.max(version));
+            let seq = if change.moved { old.map_or(0, |old| old.seq) } else { seq };
+            let marker =
+                disk.set_marker(extent, MarkerState { replica, generation, version, seq }, &mut shared);
             // A marker that hides nothing is needed only until the discard is durable on all replicas.
             if disk.records.is_live(replica)
                 && !disk.has_parent(replica)
                 && disk.table.get(marker).older.is_none()
             {
-                self.reclaimer.add(marker);
+                self.reclaimer.add_entry(disk, extent, marker);
             }
-            self.recheck_with_older(marker);
+            self.collector.schedule_if_sealed(&mut self.cx, extent, marker);
+            self.recheck_below(extent, marker);
         }
     }
 
     /// Frees all extents and markers of a deleted replica.
     fn apply_deletion(&mut self, replica: ReplicaIndex, seq: u64) {
         let chains: Vec<_> = self.cx.disk().records.replica(replica).index.range(0, u32::MAX).collect();
-        for (_, mut physical) in chains {
+        for (extent, mut physical) in chains {
             while physical.is_some() {
                 let older = self.cx.disk().table.get(physical).older;
                 if physical.is_marker() {
-                    self.free_marker(physical);
+                    self.free_marker(extent, physical);
                 } else {
                     self.free_extent(physical, seq);
                 }
@@ -232,37 +228,41 @@ impl Store {
         for old in disk.overlay.clear(physical) {
             disk.journal.block_superseded(old, seq);
         }
-        let newer = disk.newer(physical);
-        disk.unlink(physical);
+        let extent = u32::from(disk.table.get(physical).extent);
+        let newer = disk.unlink(extent, physical);
         disk.bad_blocks.remove_extent(physical);
         disk.table.free(physical, seq);
         if reuse_early {
             disk.table.reuse_at_once(physical);
         }
-        self.reclaimer.on_older_removed(disk, newer);
+        self.reclaimer.on_older_removed(disk, extent, newer);
     }
 
-    fn free_marker(&mut self, marker: PhysicalExtent) {
+    fn free_marker(&mut self, extent: u32, marker: PhysicalExtent) {
         let disk = self.cx.disk_mut();
-        let newer = disk.newer(marker);
-        disk.unlink(marker);
-        disk.table.remove_marker(marker);
-        self.reclaimer.on_older_removed(disk, newer);
+        let newer = disk.unlink(extent, marker);
+        self.reclaimer.on_older_removed(disk, extent, newer);
     }
 
-    /// Schedules a check of the older entries in a chain, which `physical` may now hide completely.
+    /// Schedules a check of the older entries in a chain, which a physical extent may now hide completely.
     fn recheck_older(&mut self, physical: PhysicalExtent) {
+        self.recheck_below(self.cx.disk().table.get(physical).extent.into(), physical);
+    }
+
+    /// Like [`Store::recheck_older`], for any entry in the chain of `extent`.
+    fn recheck_below(&mut self, extent: u32, physical: PhysicalExtent) {
         let older = self.cx.disk().table.get(physical).older;
         if older.is_marker() {
-            self.reclaimer.add(older);
+            self.reclaimer.add_entry(self.cx.disk(), extent, older);
         }
-        self.collector.schedule_older(&mut self.cx, physical);
+        self.collector.schedule_older(&mut self.cx, extent, physical);
     }
 
     /// Like [`Store::recheck_older`], for a change that may be in a sealed generation. That generation's view
     /// may have been withdrawn in the meantime, so `physical` itself may be garbage too.
     pub(super) fn recheck_with_older(&mut self, physical: PhysicalExtent) {
-        self.collector.schedule_if_sealed(&mut self.cx, physical);
+        let extent = self.cx.disk().table.get(physical).extent.into();
+        self.collector.schedule_if_sealed(&mut self.cx, extent, physical);
         self.recheck_older(physical);
     }
 }

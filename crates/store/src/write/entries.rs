@@ -203,7 +203,7 @@ impl Context {
         let disk = self.disk_mut();
         if last && disk.table.get(physical).allocation == Allocation::Reserved {
             if linked {
-                disk.unlink(physical);
+                disk.unlink(disk.table.get(physical).extent.into(), physical);
             }
             disk.table.unreserve(physical);
         }

@@ -63,7 +63,7 @@ pub fn create(
 ) -> Request {
     let generation = Generation(generation);
     let label = proto::VolumeLabel { name: "vol1".into(), ..Default::default() };
-    let info = BranchInfo { branch: BRANCH, label, geometry, parent, generation };
+    let info = BranchInfo { branch: BRANCH, label, geometry, parent, relink: None, generation };
     let chunks = (0..).zip(incarnations).map(|(chunk, incarnation)| ChunkRecord {
         chunk: ChunkIndex(chunk),
         incarnation: Incarnation(*incarnation),

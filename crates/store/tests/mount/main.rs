@@ -400,8 +400,12 @@ fn advance_credits_are_limited_and_end_with_their_session() {
 /// Requests credits for a write of `block`, or in advance if it is `None`. Returns the number granted, and
 /// whether the block already has an extent.
 fn credit(bench: &mut Bench, wanted: u32, block: Option<u32>) -> (u32, bool) {
-    let probe =
-        block.map(|at| SpaceProbe { generation: Generation(1), range: BlockRange::new(at, 1), zero: false });
+    let probe = block.map(|at| SpaceProbe {
+        generation: Generation(1),
+        range: BlockRange::new(at, 1),
+        zero: false,
+        optional: false,
+    });
     let replies = bench.request(2, scope(), Request::Credit { wanted, probe });
     let [Reply::Credit { granted, allocated }] = replies[..] else { panic!("{replies:?}") };
     (granted, allocated)

@@ -9,7 +9,12 @@ fn markers(bench: &Bench) -> Vec<(u32, Generation)> {
     bench.store.zero_extents(BRANCH, CHUNK)
 }
 fn probe(bench: &mut Bench, generation: u32, first: u32, count: u32) -> bool {
-    let probe = SpaceProbe { generation: g(generation), range: BlockRange::new(first, count), zero: true };
+    let probe = SpaceProbe {
+        generation: g(generation),
+        range: BlockRange::new(first, count),
+        zero: true,
+        optional: false,
+    };
     let replies = bench.request(Request::Credit { wanted: 0, probe: Some(probe) });
     let [Reply::Credit { granted: 0, allocated }] = replies[..] else { panic!("{replies:?}") };
     allocated
@@ -26,7 +31,8 @@ fn reported(bench: &mut Bench) -> Vec<(u32, Generation, Version)> {
 /// Requests a credit for a write to `extent` in generation 2. Returns whether it was granted, and whether the
 /// request had to wait.
 fn may_write(bench: &mut Bench, extent: u32) -> (bool, bool) {
-    let probe = SpaceProbe { generation: g(2), range: BlockRange::new(extent * 16, 1), zero: false };
+    let probe =
+        SpaceProbe { generation: g(2), range: BlockRange::new(extent * 16, 1), zero: false, optional: false };
     let mut replies = bench.request(Request::Credit { wanted: 1, probe: Some(probe) });
     let waits = replies.is_empty();
     if waits {
@@ -40,8 +46,12 @@ fn may_write(bench: &mut Bench, extent: u32) -> (bool, bool) {
 fn fill(bench: &mut Bench, generation: u32) {
     for seq in 1001.. {
         let extent = u32::try_from(seq).unwrap() - 936;
-        let probe =
-            SpaceProbe { generation: g(generation), range: BlockRange::new(extent * 16, 1), zero: false };
+        let probe = SpaceProbe {
+            generation: g(generation),
+            range: BlockRange::new(extent * 16, 1),
+            zero: false,
+            optional: false,
+        };
         if let [Reply::Credit { granted: 0, .. }] =
             bench.request(Request::Credit { wanted: 1, probe: Some(probe) })[..]
         {
@@ -254,7 +264,8 @@ fn a_write_to_new_space_waits_for_borrowed_extents() {
 fn a_drive_that_is_still_freeing_extents_reports_space_pending() {
     let mut bench = full_by_borrowing();
     (bench.stalls, bench.checks) = (true, false);
-    let probe = Some(SpaceProbe { generation: g(2), range: BlockRange::new(0, 1), zero: false });
+    let probe =
+        Some(SpaceProbe { generation: g(2), range: BlockRange::new(0, 1), zero: false, optional: false });
     for _ in 0..3 {
         assert!(bench.request(Request::Credit { wanted: 1, probe }).is_empty());
         bench.advance(Span::millis(500));
@@ -277,7 +288,7 @@ fn discards_use_extents_when_marker_slots_run_out() {
     let mut bench = Bench::new(true);
     // Each generation needs a marker window of its own.
     for generation in 1..200 {
-        assert!(bench.zero(generation, u64::from(generation), 0, 16).is_empty());
+        assert!(bench.zero(generation, u64::from(generation), generation * 16, 16).is_empty());
         bench.apply_list(list(
             u64::from(generation),
             generation + 1,
@@ -289,7 +300,8 @@ fn discards_use_extents_when_marker_slots_run_out() {
     let (markers, extents) = (markers(&bench).len(), extents(&bench).len());
     assert!(markers > 10 && extents > 100 && markers + extents == 199, "{markers} {extents}");
     bench.restart(true);
-    assert!((1..200).all(|generation| bench.at(generation, true)[0] == Some(Checksum(0))));
+    let first_block = |n| bench.store.block(BRANCH, CHUNK, n * 16, View::At(g(n))).unwrap().0;
+    assert!((1..200).all(|generation| first_block(generation) == store::view::BlockView::Zero));
     // Retention windows still get a slot.
     bench.apply_list(list(200, 3100, 3100, &[1, 199, 3000]));
     assert_eq!(bench.store.retention(BRANCH).unwrap().0, CommitIndex(200));
@@ -314,4 +326,50 @@ fn a_full_drive_frees_discarded_extents_above_the_durable_watermark() {
         reported(&mut bench).iter().any(|(extent, _, v)| (*extent, v.seq) == (0, 2000)),
         "the fence report still lists the discard"
     );
+}
+
+#[test]
+fn a_discarded_clone_takes_few_table_entries() {
+    let mut bench = Bench::new(true);
+    bench.zero(1, 1, 0, 4096);
+    bench.write(1, 2, 17, &[7]);
+    bench.make_durable(2);
+    for _ in 0..2 {
+        assert_eq!((markers(&bench).len(), bench.store.usage().marker_entries), (256, 1));
+        assert_eq!(bench.head(true)[16..19], [Some(Checksum(0)), checksum(7), Some(Checksum(0))]);
+        bench.restart(true);
+    }
+}
+
+#[test]
+fn repeating_a_discard_after_each_snapshot_stores_nothing() {
+    let mut bench = Bench::new(true);
+    for generation in 1..10 {
+        bench.zero(generation, u64::from(generation), 0, 40);
+        let retained: Vec<u32> = (1..=generation).collect();
+        bench.apply_list(list(u64::from(generation), generation + 1, generation + 1, &retained));
+    }
+    assert_eq!(markers(&bench), [(0, g(1)), (1, g(1))]);
+    assert_eq!(bench.head(true)[..40], [Some(Checksum(0)); 40]);
+}
+
+#[test]
+fn an_optional_discard_neither_replaces_markers_nor_uses_the_headroom() {
+    let optional = |bench: &mut Bench, generation, first, count| {
+        let range = BlockRange::new(first, count);
+        let probe = Some(SpaceProbe { generation: g(generation), range, zero: true, optional: true });
+        bench.request(Request::Credit { wanted: 0, probe }) == [Reply::Credit { granted: 0, allocated: true }]
+    };
+    let mut bench = Bench::new(true);
+    // Each generation takes a marker window, until no slot is left.
+    let refused = (1..200).find(|&generation| {
+        !optional(&mut bench, generation, 0, 16)
+            || !bench.zero(generation, generation.into(), 0, 16).is_empty()
+    });
+    let generation = refused.expect("the slots run out");
+    assert!(extents(&bench).is_empty() && probe(&mut bench, generation, 0, 16));
+
+    let mut bench = Bench::new(true);
+    fill(&mut bench, 1);
+    assert!(!optional(&mut bench, 1, 0, 1) && probe(&mut bench, 1, 0, 1));
 }

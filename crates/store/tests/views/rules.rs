@@ -178,7 +178,7 @@ fn changes_and_absent_blocks_are_reported() {
     assert_eq!(map(&bench.request(changes(View::At(g(2)), 1))), [(none, 1), (data, 1), (none, 2)]);
     assert_eq!(bench.request(changes(View::At(g(1)), 1)), refused(Refusal::Invalid));
     let absent = |bench: &mut Bench, views, include_head| {
-        bench.request(Request::FindAbsent { views, include_head, blocks: u32::MAX })
+        bench.request(Request::FindAbsent { views, include_head, ranges: vec![BlockRange::new(0, BLOCKS)] })
             == [Reply::Absence { any: true }]
     };
     assert!(absent(&mut bench, set(&[]), true));

@@ -49,6 +49,13 @@ pub(crate) enum Want {
     Changes(Generation),
 }
 
+impl Want {
+    /// Whether absent blocks are looked up in the next level.
+    fn descends(self) -> bool {
+        matches!(self, Want::Data | Want::States)
+    }
+}
+
 #[derive(Clone, Debug)]
 #[expect(
     clippy::large_enum_variant,
@@ -63,12 +70,14 @@ pub(crate) enum Output {
         token: Token,
         request: MetaRequest,
     },
-    /// A lookup has ended. `parts` are in order, or `None` if the view has been deleted.
+    /// A lookup has ended. `parts` are in order. They are `None` if the view has been deleted, or if the lookup
+    /// was for a single level that [`Chain::relink`] has replaced.
     Done {
         id: LookupId,
         parts: Option<Vec<Part>>,
     },
-    /// A replica or metad does not know the view, and no reachable replica has served it.
+    /// A replica or metad does not know the view, and no reachable replica has served it. The owner should ask
+    /// metad whether the levels have changed.
     ViewUnknown,
 }
 
@@ -81,6 +90,23 @@ struct LevelState {
     /// The outstanding request to metad: its token, its chunks and its start.
     request: Option<(Token, Vec<ChunkIndex>, Time)>,
     request_after: Time,
+}
+
+/// The initial states of the levels. A level hides everything beyond its own size in the levels below it,
+/// because the volume was that small when the level was sealed.
+fn level_states(levels: &[Level], chunk_shift: u8, now: Time) -> impl Iterator<Item = LevelState> {
+    let mut smallest = u64::MAX;
+    levels.iter().map(move |level| {
+        smallest = smallest.min(level.size);
+        let chunks = u32::try_from(smallest.div_ceil(1 << chunk_shift)).expect("at most 2^20 chunks");
+        LevelState {
+            level: Level { size: smallest, ..*level },
+            chunks: Map::default(),
+            wanted: (0..chunks).map(ChunkIndex).collect(),
+            request: None,
+            request_after: now,
+        }
+    })
 }
 
 /// A lookup in progress.
@@ -145,8 +171,7 @@ pub(crate) struct Chain {
 }
 
 impl Chain {
-    /// Creates a chain of `levels`, nearest first. A level hides everything beyond its own size in the levels
-    /// below it, because the volume was that small when the level was sealed.
+    /// Creates a chain of `levels`, nearest first.
     pub fn new(
         cluster: proto::ClusterId,
         local_node: NodeId,
@@ -154,26 +179,12 @@ impl Chain {
         levels: &[Level],
         now: Time,
     ) -> Chain {
-        let mut smallest = u64::MAX;
-        let mut new_state = |level: &Level| {
-            smallest = smallest.min(level.size);
-            let chunks = smallest.div_ceil(1 << chunk_shift);
-            LevelState {
-                level: Level { size: smallest, ..*level },
-                chunks: Map::default(),
-                wanted: (0..u32::try_from(chunks).expect("a volume has at most 2^20 chunks"))
-                    .map(ChunkIndex)
-                    .collect(),
-                request: None,
-                request_after: now,
-            }
-        };
         let mut chain = Chain {
             now,
             cluster,
             local_node,
             chunk_shift,
-            levels: levels.iter().map(&mut new_state).collect(),
+            levels: level_states(levels, chunk_shift, now).collect(),
             connected: Set::default(),
             searches: Arena::default(),
             pending: BTreeMap::new(),
@@ -186,6 +197,26 @@ impl Chain {
         chain.connected.insert(local_node);
         chain.advance(now);
         chain
+    }
+    /// Replaces the levels after one of them was flattened or consolidated. Lookups that have descended to a
+    /// replaced level continue in its successor, which has the same contents for them.
+    pub fn relink(&mut self, now: Time, levels: &[Level]) {
+        self.now = self.now.max(now);
+        let new: Vec<LevelState> = level_states(levels, self.chunk_shift, self.now).collect();
+        let same = self.levels.iter().zip(&new).take_while(|(old, new)| old.level == new.level).count();
+        self.levels.truncate(same);
+        self.levels.extend(new.into_iter().skip(same));
+        let pending = self.pending.extract_if(.., |_, pending| pending.segment.level >= same);
+        let mut displaced: Vec<Segment> = pending.map(|(_, pending)| pending.segment).collect();
+        let waiting = self.waiting.extract_if(.., |(_, segment)| segment.level >= same);
+        displaced.extend(waiting.map(|(_, segment)| segment));
+        for segment in displaced {
+            if self.searches[segment.search].want.descends() {
+                self.start_segment(Segment::new(segment.search, same, segment.range));
+            } else {
+                self.fail(&segment);
+            }
+        }
     }
     pub fn poll(&mut self) -> Option<Output> {
         self.output.pop_front()
@@ -312,12 +343,7 @@ impl Chain {
                     }
                 }
             }
-            MetaResponse::Refused(_) => {
-                self.output.push_back(Output::ViewUnknown);
-                for (at, segment) in self.waiting.iter_mut().filter(|(_, s)| s.level == level && level > 0) {
-                    (*at, segment.level) = (now + ROUND_INTERVAL, 0);
-                }
-            }
+            MetaResponse::Refused(_) => self.output.push_back(Output::ViewUnknown),
             _ => {}
         }
         let state = &mut self.levels[level];
@@ -458,11 +484,6 @@ impl Chain {
         }
         // Start another round later, with refreshed locations.
         self.refresh_locations(segment.level, chunk);
-        if unknown && matches!(self.searches[segment.search].want, Want::Data | Want::States) {
-            // The clone may have been flattened and this level deleted. Its blocks are in the levels above by
-            // then.
-            segment.level = 0;
-        }
         (segment.tried, segment.unknown, segment.bad) = (vec![], 0, 0);
         self.waiting.push((self.now + ROUND_INTERVAL, segment));
     }

@@ -8,21 +8,25 @@
 //! Parent views never change, so reading them needs no lease. A combined read is as current as its read of
 //! the clone itself, which the clone's leases cover. Reconciliation, resync, repair and seals never involve
 //! the parents, because they concern only the clone's own blocks.
+//!
+//! A flatten or consolidation, of this branch or of an ancestor, changes the list of parents but not their
+//! combined contents. The session continues with the old list until it learns of the new one, at the latest
+//! when a replica no longer knows an old view.
 
 use super::chain::{Chain, Output, Want};
 use super::presence::{DEEPEST, DepthScan, NOWHERE, Presence, SECTION_BLOCKS, SectionId};
 use crate::context::{Context, Phase};
 use crate::event::Effect;
 use crate::index::{Arena, DriveIx, FetchId, LookupId, OpId};
-use crate::io::reads::{Fetch, FetchKind, Part, Reads, covers};
+use crate::io::reads::{Fetch, FetchKind, Part, Reads, covers, ranges_in, to_parts};
 use crate::io::requests::Requests;
-use crate::io::split::{Piece, split_at_multiples};
+use crate::io::split::{ChunkRange, Piece, split_at_multiples};
 use crate::io::window::WriteWindow;
 use crate::rpc::Purpose;
 use proto::control::SessionKind;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{BlockState, Run};
-use proto::{BlockRange, ChunkIndex, Generation, Time};
+use proto::{BlockRange, ChunkIndex, Generation, Level, Time, Version};
 
 /// The reason for a lookup in the chain.
 #[derive(Clone, Debug)]
@@ -36,16 +40,30 @@ enum Lookup {
 pub(crate) enum Inherited {
     Blocks(FetchId, Vec<Part>),
     Map(OpId, Vec<Run>),
+    /// The result of [`Parents::scan`], with its tag. `None` means that the scan must be repeated.
+    Scan(u64, Option<Vec<Run>>),
+    /// A parent's view is unknown, so the list of parents may be outdated.
+    ViewUnknown,
+}
+
+/// The receiver of a [`LayeredMap`].
+#[derive(Clone, Copy, Debug)]
+enum MapOwner {
+    Op(OpId),
+    /// A job's scan, which ignores everything that the view `onto` supplies.
+    Scan {
+        tag: u64,
+        onto: Option<Level>,
+    },
 }
 
 /// A block status that is filled in level by level.
 #[derive(Clone, Debug)]
 struct LayeredMap {
-    op: OpId,
+    owner: MapOwner,
     chunk: ChunkIndex,
     range: BlockRange,
-    /// One run per block.
-    blocks: Vec<Run>,
+    runs: Vec<Run>,
     /// The level being queried.
     level: usize,
 }
@@ -53,33 +71,72 @@ struct LayeredMap {
 impl LayeredMap {
     /// The smallest range that contains all blocks that are still absent.
     fn missing(&self) -> Option<BlockRange> {
-        let mut absent =
-            (self.range.first..).zip(&self.blocks).filter(|(_, run)| run.state == BlockState::Absent);
-        let (first, _) = absent.next()?;
-        Some(BlockRange::new(first, absent.last().map_or(first, |(last, _)| last) - first + 1))
+        let absent = ranges_in(&[BlockState::Absent], self.range, &self.runs);
+        let (first, last) = absent.first().zip(absent.last())?;
+        Some(BlockRange::new(first.first, last.end() - first.first))
     }
 
-    fn fill_in(&mut self, part: &Part) {
-        let blocks =
-            &mut self.blocks[(part.range.first - self.range.first) as usize..][..part.range.count as usize];
-        for run in blocks.iter_mut().filter(|run| run.state == BlockState::Absent) {
-            *run = Run { count: 1, state: part.state, version: part.version, generation: Generation(0) };
+    /// The query for the current level, or `None` if that level does not count.
+    fn want(&self, levels: &[Level]) -> Option<Want> {
+        let level = levels.get(self.level)?;
+        match self.owner {
+            MapOwner::Scan { onto: Some(onto), .. } if level.branch == onto.branch => {
+                (level.generation > onto.generation).then_some(Want::Changes(onto.generation))
+            }
+            MapOwner::Scan { onto: Some(onto), .. }
+                if levels[..self.level].iter().any(|l| l.branch == onto.branch) =>
+            {
+                None
+            }
+            _ => Some(Want::LevelStates),
         }
     }
 
-    fn into_runs(self) -> Vec<Run> {
-        let merge = |same: &[Run]| Run { count: same.iter().map(|run| run.count).sum(), ..same[0] };
-        self.blocks.chunk_by(|left, right| left == right).map(merge).collect()
+    /// Replaces absent blocks with `parts`, which cover [`missing`](Self::missing) in order.
+    fn fill_in(&mut self, parts: &[Part]) {
+        let (mut merged, mut parts) = (Vec::<Run>::new(), parts.iter().peekable());
+        for own in to_parts(self.range, &self.runs, None) {
+            let mut first = own.range.first;
+            while first < own.range.end() {
+                while parts.next_if(|part| part.range.end() <= first).is_some() {}
+                let source =
+                    parts.peek().copied().filter(|_| own.state == BlockState::Absent).unwrap_or(&own);
+                let count = source.range.end().min(own.range.end()) - first;
+                match merged.last_mut() {
+                    Some(last) if (last.state, last.version) == (source.state, source.version) => {
+                        last.count += count
+                    }
+                    _ => merged.push(Run {
+                        count,
+                        state: source.state,
+                        version: source.version,
+                        generation: Generation(0),
+                    }),
+                }
+                first += count;
+            }
+        }
+        self.runs = merged;
     }
+}
+
+/// A lookup in progress.
+#[derive(Clone, Debug)]
+struct Started {
+    lookup: Lookup,
+    since: Time,
+    /// The value of [`Parents::relinks`] at the start.
+    relinks: u32,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Parents {
     /// Created on first use.
     chain: Option<Chain>,
+    /// How often the list of parents has changed. The numbers of the levels change with it.
+    relinks: u32,
     presence: Presence,
-    /// The lookups in progress, each with its start time.
-    lookups: Arena<LookupId, (Time, Lookup)>,
+    lookups: Arena<LookupId, Started>,
 }
 
 impl Parents {
@@ -98,8 +155,13 @@ impl Parents {
 
     fn ensure_chain(&mut self, cx: &Context) -> &mut Chain {
         self.chain.get_or_insert_with(|| {
-            let mut chain =
-                Chain::new(cx.cluster, cx.local_node, cx.geometry.chunk_shift, &cx.attached.parents, cx.now);
+            let mut chain = Chain::new(
+                cx.cluster,
+                cx.local_node,
+                cx.geometry.chunk_shift,
+                &cx.attached.views.parents,
+                cx.now,
+            );
             if cx.bugs.has(|b| b.parent_head) {
                 chain.read_heads();
             }
@@ -111,10 +173,18 @@ impl Parents {
         })
     }
 
-    fn look_up(&mut self, cx: &Context, lookup: Lookup, level: usize, chunk: ChunkIndex, range: BlockRange) {
-        let want = if matches!(lookup, Lookup::Read { .. }) { Want::Data } else { Want::LevelStates };
-        let id = self.lookups.insert((cx.now, lookup));
-        self.ensure_chain(cx).look_up(cx.now, id, level, (chunk, range), want);
+    fn look_up(&mut self, cx: &Context, lookup: Lookup, level: usize, blocks: ChunkRange, want: Want) {
+        let id = self.lookups.insert(Started { lookup, since: cx.now, relinks: self.relinks });
+        self.ensure_chain(cx).look_up(cx.now, id, level, blocks, want);
+    }
+
+    /// Follows a change of the list of parents in the session's views.
+    pub fn relink(&mut self, cx: &Context) {
+        self.relinks += 1;
+        self.presence.forget_depths();
+        if let Some(chain) = &mut self.chain {
+            chain.relink(cx.now, &cx.attached.views.parents);
+        }
     }
 
     /// Runs the chain's timers.
@@ -135,32 +205,45 @@ impl Parents {
                 Output::Send { node, frame } => cx.emit(Effect::Send { node, frame }),
                 Output::Meta { token, request } => cx.emit(Effect::Meta { token: token.0, request }),
                 Output::Done { id, parts } => {
-                    let parts = parts.expect("a session never reports a parent's view as deleted");
                     if let Some(result) = self.lookup_ended(cx, id, parts) {
                         return Some(result);
                     }
                 }
-                // A view is retained as long as it has clones, so the replicas may have it later. The lookup
-                // waits.
-                Output::ViewUnknown => {}
+                Output::ViewUnknown => return Some(Inherited::ViewUnknown),
             }
         }
     }
 
-    fn lookup_ended(&mut self, cx: &Context, id: LookupId, parts: Vec<Part>) -> Option<Inherited> {
-        match self.lookups.remove(id).1 {
-            Lookup::Read { fetch, .. } => Some(Inherited::Blocks(fetch, parts)),
-            Lookup::Map(mut map) => {
-                parts.iter().for_each(|part| map.fill_in(part));
+    fn lookup_ended(&mut self, cx: &Context, id: LookupId, parts: Option<Vec<Part>>) -> Option<Inherited> {
+        let Started { lookup, relinks, .. } = self.lookups.remove(id);
+        // The result for a single level means nothing if that level's number has changed.
+        let parts = parts.filter(|_| relinks == self.relinks || matches!(lookup, Lookup::Read { .. }));
+        match (lookup, parts) {
+            (Lookup::Read { fetch, .. }, parts) => {
+                Some(Inherited::Blocks(fetch, parts.expect("a session never reports a parent as deleted")))
+            }
+            (Lookup::Map(mut map), Some(parts)) => {
+                map.fill_in(&parts);
                 map.level += 1;
                 self.continue_map(cx, map)
             }
-            Lookup::Depths(mut scan) => {
+            (Lookup::Map(mut map), None) => match map.owner {
+                MapOwner::Scan { tag, .. } => Some(Inherited::Scan(tag, None)),
+                MapOwner::Op(_) => {
+                    map.level = 0;
+                    self.continue_map(cx, map)
+                }
+            },
+            (Lookup::Depths(mut scan), Some(parts)) => {
                 parts.iter().for_each(|part| scan.record(part.range, part.state));
-                match scan.descend(cx.attached.parents.len()) {
+                match scan.descend(cx.attached.views.parents.len()) {
                     Some(range) => self.scan_depths(cx, scan, range),
                     None => self.presence.depths_received(scan),
                 }
+                None
+            }
+            (Lookup::Depths(scan), None) => {
+                self.scan_depths(cx, DepthScan::new(scan.section), scan.section.range());
                 None
             }
         }
@@ -197,7 +280,7 @@ impl Parents {
     fn scan_depths(&mut self, cx: &Context, scan: DepthScan, range: BlockRange) {
         let (level, chunk) = (scan.level, scan.section.chunk);
         assert!(level < DEEPEST, "a depth scan stops at the deepest level that it can record");
-        self.look_up(cx, Lookup::Depths(scan), level.into(), chunk, range);
+        self.look_up(cx, Lookup::Depths(scan), level.into(), (chunk, range), Want::LevelStates);
     }
 
     /// Handles the response to a presence request. `None` means that it will not arrive.
@@ -216,7 +299,13 @@ impl Parents {
             if level == NOWHERE {
                 fetch.parts.push(Part::without_data(range, BlockState::Absent));
             } else {
-                self.look_up(cx, Lookup::Read { fetch: id, for_guest }, level.into(), chunk, range);
+                self.look_up(
+                    cx,
+                    Lookup::Read { fetch: id, for_guest },
+                    level.into(),
+                    (chunk, range),
+                    Want::Data,
+                );
                 started += 1;
             }
         }
@@ -226,32 +315,52 @@ impl Parents {
     /// Starts to fill in the absent blocks of the clone's own block status.
     pub fn complete_map(&mut self, cx: &Context, op: OpId, piece: Piece, own: &[Run]) -> Option<Inherited> {
         let Piece { chunk, range, .. } = piece;
-        let blocks = own.iter().flat_map(|run| (0..run.count).map(|_| Run { count: 1, ..*run })).collect();
-        self.continue_map(cx, Box::new(LayeredMap { op, chunk, range, blocks, level: 0 }))
+        let map = LayeredMap { owner: MapOwner::Op(op), chunk, range, runs: own.to_vec(), level: 0 };
+        self.continue_map(cx, Box::new(map))
+    }
+
+    /// Starts to determine the block status of the parents above the view `onto`, or of all parents. The
+    /// result is an [`Inherited::Scan`] with this `tag`.
+    pub fn scan(
+        &mut self,
+        cx: &Context,
+        tag: u64,
+        (chunk, range): ChunkRange,
+        onto: Option<Level>,
+    ) -> Option<Inherited> {
+        let (state, version, generation) = (BlockState::Absent, Version::ZERO, Generation(0));
+        let runs = vec![Run { count: range.count, state, version, generation }];
+        self.continue_map(
+            cx,
+            Box::new(LayeredMap { owner: MapOwner::Scan { tag, onto }, chunk, range, runs, level: 0 }),
+        )
     }
 
     fn continue_map(&mut self, cx: &Context, map: Box<LayeredMap>) -> Option<Inherited> {
         let (level, chunk) = (map.level, map.chunk);
-        let Some(range) = map.missing().filter(|_| level < cx.attached.parents.len()) else {
-            return Some(Inherited::Map(map.op, map.into_runs()));
+        let Some((range, want)) = map.missing().zip(map.want(&cx.attached.views.parents)) else {
+            return Some(match map.owner {
+                MapOwner::Op(op) => Inherited::Map(op, map.runs),
+                MapOwner::Scan { tag, .. } => Inherited::Scan(tag, Some(map.runs)),
+            });
         };
-        self.look_up(cx, Lookup::Map(map), level, chunk, range);
+        self.look_up(cx, Lookup::Map(map), level, (chunk, range), want);
         None
     }
 
     /// The start of the oldest lookup that a guest waits for, or that a job waits for.
     pub fn waiting_since(&self, guest: bool) -> Option<Time> {
-        let waiting = self.lookups.values().filter(|(_, lookup)| match lookup {
+        let waiting = self.lookups.values().filter(|started| match &started.lookup {
             Lookup::Read { for_guest, .. } => *for_guest == guest,
-            Lookup::Map(_) => guest,
+            Lookup::Map(map) => matches!(map.owner, MapOwner::Op(_)) == guest,
             Lookup::Depths(_) => false,
         });
-        waiting.map(|(since, _)| *since).min()
+        waiting.map(|started| started.since).min()
     }
 
     /// Whether the clone has been detached from its parent and no read or job needs the parents any more.
     pub fn is_obsolete(&self, cx: &Context) -> bool {
-        !cx.attached.views.linked_to_parent
+        cx.attached.views.parents.is_empty()
             && self.waiting_since(true).or(self.waiting_since(false)).is_none()
     }
 
@@ -259,11 +368,13 @@ impl Parents {
     pub fn check(&self, reads: &Reads, requests: &Requests) {
         let idle = self.chain.as_ref().is_none_or(Chain::is_idle);
         assert_eq!(self.lookups.is_empty(), idle, "a lookup is unknown to the chain or its owner");
-        for (_, lookup) in self.lookups.values() {
-            match lookup {
+        for started in self.lookups.values() {
+            match &started.lookup {
                 Lookup::Read { fetch, .. } => assert!(reads.contains(*fetch), "a lookup outlived its fetch"),
-                Lookup::Map(map) => assert!(requests.contains(map.op), "a lookup outlived its operation"),
-                Lookup::Depths(_) => {}
+                Lookup::Map(map) if let MapOwner::Op(op) = map.owner => {
+                    assert!(requests.contains(op), "a lookup outlived its operation");
+                }
+                Lookup::Map(_) | Lookup::Depths(_) => {}
             }
         }
     }

@@ -159,6 +159,15 @@ impl Presence {
         (section.depth, section.nearest) = (Knowledge::Known, Some(nearest));
     }
 
+    /// Forgets the known depths, because the chain of parents has changed.
+    pub fn forget_depths(&mut self) {
+        for id in &self.order {
+            if let Some(section) = self.sections.get_mut(id).filter(|s| s.depth == Knowledge::Known) {
+                (section.depth, section.nearest) = (Knowledge::Unknown, None);
+            }
+        }
+    }
+
     /// Sets the presence bits for a write, of data or of zeroes, that the session sends.
     pub fn wrote(&mut self, chunk: ChunkIndex, range: BlockRange) {
         if self.sections.is_empty() {

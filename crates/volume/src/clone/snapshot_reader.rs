@@ -208,8 +208,13 @@ impl SnapshotReader {
             MetaResponse::Snapshot(current) => {
                 self.check_wanted = false;
                 // The name may belong to another snapshot by now. Only the first level identifies it, because
-                // it may have been detached from its parents.
-                self.chain.set_deleted(now, current.levels.first() != self.found.levels.first());
+                // its ancestors may have been flattened or consolidated.
+                let deleted = current.levels.first() != self.found.levels.first();
+                self.chain.set_deleted(now, deleted);
+                if !deleted && current.levels != self.found.levels {
+                    self.chain.relink(now, &current.levels);
+                    self.found.levels = current.levels;
+                }
             }
             MetaResponse::Refused(MetaRefusal::NoSuchSnapshot | MetaRefusal::NoSuchVolume) => {
                 self.check_wanted = false;

@@ -9,6 +9,7 @@
 //! is possible, they are always probed, and the drive reserves the space until the write arrives.
 
 use super::op::{Op, OpKind};
+use super::zeroes::zeroes_take_space;
 use crate::context::{Context, Phase, TICK};
 use crate::index::{DriveIx, OpId, SlotSet, Table};
 use crate::rpc::Purpose;
@@ -95,9 +96,7 @@ impl Credits {
         let chunk = op.piece.chunk;
         let (required, cleared) = (cx.members[chunk].required, op.space.cleared_for == Some(cx.generation));
         if matches!(op.kind, OpKind::Zero) {
-            // Replicas keep the zeroes of a clone even after it has been flattened.
-            let may_hide_data = cx.generation > Generation::FIRST || cx.attached.origin.is_some();
-            if cleared || !may_hide_data {
+            if cleared || !zeroes_take_space(cx) {
                 return Some(SlotSet::EMPTY);
             }
             self.probe(cx, id, op, required);
@@ -131,7 +130,12 @@ impl Credits {
             cx.members[op.piece.chunk].select(slots, |replica| cx.peers.is_reachable(replica.drive));
         let zero = matches!(op.kind, OpKind::Zero);
         for slot in reachable.iter() {
-            let probe = Some(SpaceProbe { generation: cx.generation, range: op.piece.range, zero });
+            let probe = Some(SpaceProbe {
+                generation: cx.generation,
+                range: op.piece.range,
+                zero,
+                optional: op.is_discard,
+            });
             let request = Request::Credit { wanted: u32::from(!zero), probe };
             cx.call_replica(op.piece.chunk, slot, Purpose::Probe(id), request);
         }

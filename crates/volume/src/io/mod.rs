@@ -21,3 +21,4 @@ pub(crate) mod requests;
 pub(crate) mod split;
 pub(crate) mod verify;
 pub(crate) mod window;
+pub(crate) mod zeroes;

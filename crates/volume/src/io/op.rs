@@ -31,6 +31,9 @@ pub(crate) enum Owner {
 pub(crate) enum OpKind {
     Write(Payload),
     Zero,
+    /// A zero write that is not sent, because its blocks read as zeroes as of the write with this sequence
+    /// number.
+    AlreadyZero(u64),
     /// A read, with the blocks once they have arrived.
     Read(Vec<Part>),
     /// A block status query, with the status once it has arrived.
@@ -50,7 +53,7 @@ pub(crate) type OpResult = Result<Output, GuestError>;
 /// The result of a successful operation.
 #[derive(Debug)]
 pub(crate) enum Output {
-    /// The sequence number of the write, or 0 if nothing was sent.
+    /// The sequence number of the write that a flush must cover, or 0 if there is none.
     Written(u64),
     /// A discard was skipped for lack of space.
     Skipped,
@@ -66,6 +69,8 @@ pub(crate) struct Op {
     pub piece: Piece,
     pub kind: OpKind,
     pub space: Reservation,
+    /// The operation belongs to a discard, and is skipped if it finds no space.
+    pub is_discard: bool,
     /// The guest cancelled the request.
     pub cancelled: bool,
     /// The number of edge reads of a write, or of writes of a fill, that are in progress.
@@ -98,7 +103,17 @@ pub(crate) enum Edge {
 impl Op {
     pub fn new(owner: Owner, piece: Piece, kind: OpKind) -> Op {
         let (space, lock) = Default::default();
-        Op { owner, piece, kind, space, cancelled: false, outstanding: 0, edges: [None, None], lock }
+        Op {
+            owner,
+            piece,
+            kind,
+            space,
+            is_discard: false,
+            cancelled: false,
+            outstanding: 0,
+            edges: [None, None],
+            lock,
+        }
     }
 
     pub fn request(&self) -> Option<RequestId> {
@@ -106,7 +121,7 @@ impl Op {
     }
 
     pub fn writes(&self) -> bool {
-        matches!(self.kind, OpKind::Write(_) | OpKind::Zero | OpKind::Fill { .. })
+        matches!(self.kind, OpKind::Write(_) | OpKind::Zero | OpKind::AlreadyZero(_) | OpKind::Fill { .. })
     }
 
     pub fn needs_exclusive_lock(&self) -> bool {

@@ -163,7 +163,9 @@ impl Request {
             Response::Map(results) => push_empty(results),
             Response::Written { .. } | Response::Verified { .. } => 0,
         };
-        Some(Op::new(Owner::Guest(id, position), piece, kind))
+        let mut op = Op::new(Owner::Guest(id, position), piece, kind);
+        op.is_discard = self.is_discard;
+        Some(op)
     }
 
     fn record(&mut self, position: usize, piece: Piece, result: OpResult) {
@@ -430,8 +432,14 @@ impl Requests {
 
     /// The result for a write that found no space before it was sent.
     pub fn no_space_result(&self, id: OpId) -> OpResult {
-        let is_discard = self.ops[id].request().is_some_and(|request| self.requests[request].is_discard);
-        if is_discard { Ok(Output::Skipped) } else { Err(GuestError::NoSpace) }
+        if self.ops[id].is_discard { Ok(Output::Skipped) } else { Err(GuestError::NoSpace) }
+    }
+
+    /// Lets a zero write complete without being sent, once the leases prove that its block status was
+    /// current. The blocks may owe that status to any write up to `last_acknowledged`.
+    pub fn found_zero(&mut self, id: OpId, last_acknowledged: u64) {
+        self.ops[id].kind = OpKind::AlreadyZero(last_acknowledged);
+        self.awaiting_lease.push(id);
     }
 
     /// Stores the result of a read or map. It may include overlapping writes that are still in flight, so the
@@ -466,6 +474,7 @@ impl Requests {
                 return true;
             }
             let result = match kind {
+                OpKind::AlreadyZero(seq) => Ok(Output::Written(*seq)),
                 OpKind::Map(runs) => Ok(Output::Map(std::mem::take(runs))),
                 OpKind::Read(parts) if parts.iter().any(Part::is_bad) => Err(GuestError::Io),
                 OpKind::Read(parts) => Ok(Output::Read(to_read_pieces(std::mem::take(parts), piece))),
@@ -596,7 +605,9 @@ impl Requests {
                 GuestReply::Verified { differing, bytes }
             }
         };
-        if request.error.is_none() && request.fua && up_to > 0 {
+        // Zeroes that were found in place need a flush even if an earlier session wrote them.
+        let needs_flush = up_to > 0 || matches!(reply, GuestReply::Done);
+        if request.error.is_none() && request.fua && needs_flush {
             let chunks = Some(request.chunks);
             self.flushes.push_back(PendingFlush { ticket, up_to, chunks, reply, locked });
             cx.flush_dirty = true;

@@ -1,29 +1,39 @@
-//! Flattens a clone: copies every block that it still reads from a parent into its head, and then has metad
-//! detach it from the parent (`docs/internals/consistency.md#clones`).
+//! Flattens a clone: copies the data that it still reads from its parents into its head, and then has metad
+//! detach it from them (`docs/internals/consistency.md#clones`). Blocks for which no parent has data stay
+//! absent. A *consolidation* does the same for the nearest parents only, and links the branch to the next
+//! ancestor. It runs unasked, so it first measures the space that it needs and requests that from metad.
+//!
+//! Each pass over the volume goes section by section, and begins by asking the parents which blocks of the
+//! section are *needed*: those that would read differently under the new link if they stayed absent.
 //!
 //! Each piece is one *fill* operation. It reads the parents first, without a lock, because their views never
 //! change. It then locks the range, checks which blocks are still absent, and writes only those, as ordinary
 //! writes. An unreachable parent therefore never blocks the guest. No progress needs to be stored: the
 //! remaining work is whatever is still absent.
 //!
-//! Invariant: the clone is detached only after all required drives have flushed, and every in-sync replica of
-//! every chunk has then confirmed that no block is absent in the head or in a retained view. A block never
+//! Invariant: the link changes only after all required drives have flushed, and every in-sync replica of every
+//! chunk has then confirmed that no needed block is absent in the head or in a retained view. A block never
 //! becomes absent again, so this also holds for views sealed later and for replicas promoted later.
 
 use super::{JobInputs, REQUEST_RETRY, WRITE_RETRY};
-use crate::clone::parents::Parents;
+use crate::clone::parents::{Inherited, Parents};
 use crate::context::Context;
+use crate::index::DriveIx;
 use crate::io::op::OpKind;
-use crate::io::reads::{Part, covers, ranges_in};
+use crate::io::reads::{Part, covers, ranges_in, to_parts};
 use crate::io::requests::JobOpEnded;
-use crate::io::split::{Piece, PieceKind, split_at_multiples};
+use crate::io::split::{ChunkRange, Piece, PieceKind, split_at_multiples};
+use crate::io::zeroes::ScanBudget;
+use crate::lifecycle::provision::Provisioner;
 use crate::request::GuestError;
 use crate::rpc::{MetaPurpose, Purpose, Token};
 use proto::control::{JobBlocker, JobStatus, MetaRequest};
-use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
-use proto::message::{BlockState, Request, Run};
-use proto::{BlockRange, ChunkIndex, CommitIndex, Generation, Generations, JobId, Span, Time};
-use std::collections::VecDeque;
+use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, EXTENT};
+use proto::message::{BlockState, BranchInfo, Request, Run};
+use proto::{
+    BlockRange, ChunkIndex, CommitIndex, DriveId, Generation, Generations, JobId, Level, Span, Time,
+};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The most blocks per fill operation: 1 MiB.
 const PIECE_BLOCKS: u32 = 256;
@@ -39,13 +49,21 @@ const DETACH_RETRY: Span = Span::millis(200);
 /// The status reports the parents as unreachable once a read from them has taken this long.
 const PARENT_TIMEOUT: Span = Span::secs(1);
 
+/// The delay before a consolidation that was refused its space measures again. The guest's writes and
+/// discards reduce what it needs.
+const SPACE_RETRY: Span = Span::secs(60);
+
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 enum Step {
+    /// Adding up the extents that filling would allocate.
+    Measuring,
+    /// Requesting that space from metad.
+    RequestingSpace,
     #[default]
     Filling,
     /// Flushing all required drives up to this write.
     Flushing(u64),
-    /// Checking, chunk by chunk, whether a block is absent in the head or in any retained view.
+    /// Checking, section by section, whether a needed block is absent in the head or in any retained view.
     CheckingAll,
     /// A block is absent somewhere. Checking whether it is in the head.
     CheckingHead,
@@ -53,34 +71,55 @@ enum Step {
     CheckingView(Generation),
     /// A snapshot still reads from the parent. Waiting for views newer than this log index.
     Blocked(CommitIndex),
+    /// Recording the new link on all required drives.
+    Recording,
     Detaching,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Flatten {
+    /// The ancestor that remains.
+    onto: Option<Level>,
     step: Step,
-    /// The position of the scan or the check.
+    /// The start of the current section.
     chunk: ChunkIndex,
     block: u32,
-    scanning: bool,
+    /// The parents' status of the section, once it is known.
+    inherited: Option<Vec<Run>>,
+    budget: ScanBudget,
+    /// Identifies the current requests, so that late responses to others are ignored.
+    round: u64,
+    /// The responses still expected in this round, and whether one found an absent block.
+    outstanding: u32,
+    any_absent: bool,
+    /// The bytes that filling would allocate on each drive.
+    measured: BTreeMap<DriveId, u64>,
     /// Absent ranges that the scan has found and that are not being filled yet.
-    queued: VecDeque<BlockRange>,
+    queued: VecDeque<ChunkRange>,
     fills: usize,
     /// The first chunk in which a fill has failed.
     failed: Option<ChunkIndex>,
-    /// The current round of checks: its number, the responses still expected, and whether one found an absent
-    /// block.
-    round: u64,
-    outstanding: u32,
-    any_absent: bool,
     /// Requests up to this token were sent before the last fill ended, so they may still find absent blocks.
     filled_at: Token,
+    /// When the last of those requests was seen to have ended.
+    old_reads_ended: Option<Time>,
+    /// The drives that have recorded the new link.
+    recorded: Vec<DriveIx>,
     detaching: bool,
     resume_at: Time,
     trouble: Option<JobBlocker>,
 }
 
 impl Flatten {
+    pub(super) fn new(job: JobId) -> Flatten {
+        // Responses to an earlier job of this session must not match.
+        Flatten { round: job.0 << 32, ..Flatten::default() }
+    }
+
+    pub(super) fn consolidation(job: JobId, onto: Option<Level>) -> Flatten {
+        Flatten { onto, step: Step::Measuring, ..Flatten::new(job) }
+    }
+
     pub(super) fn has_ops(&self) -> bool {
         self.fills > 0
     }
@@ -91,8 +130,11 @@ impl Flatten {
 
     pub(super) fn status(&self, cx: &Context, job: JobId, parents: Option<&Parents>) -> JobStatus {
         let total = cx.geometry.size;
-        let position = cx.geometry.offset(self.chunk, self.block).min(total);
-        let done = if self.step == Step::Filling { position } else { total };
+        let done = match self.step {
+            Step::Measuring | Step::RequestingSpace => 0,
+            Step::Filling => cx.geometry.offset(self.chunk, self.block).min(total),
+            _ => total,
+        };
         let waiting_since = parents.and_then(|parents| parents.waiting_since(false));
         let unreachable = waiting_since.is_some_and(|since| cx.now.since(since) >= PARENT_TIMEOUT);
         let blocker = if unreachable { Some(JobBlocker::ParentUnavailable) } else { self.trouble };
@@ -101,8 +143,17 @@ impl Flatten {
 
     /// Begins a step at the first chunk.
     fn enter(&mut self, step: Step) {
-        (self.step, self.chunk, self.block, self.outstanding) = (step, ChunkIndex(0), 0, 0);
-        self.round += 1;
+        (self.step, self.chunk, self.block, self.inherited) = (step, ChunkIndex(0), 0, None);
+        self.end_round();
+    }
+
+    fn end_round(&mut self) {
+        (self.round, self.outstanding) = (self.round.wrapping_add(1), 0);
+    }
+
+    fn next_section(&mut self) {
+        (self.block, self.inherited) = (self.block + SCAN_BLOCKS, None);
+        self.end_round();
     }
 
     /// Returns to filling from the start of a chunk, after a delay.
@@ -115,80 +166,168 @@ impl Flatten {
     pub(super) fn advance(&mut self, cx: &mut Context, job: JobId, inputs: JobInputs) -> Option<Piece> {
         // If the clone's first session ended before all chunks were created, the parent's data beyond the
         // current size would be lost by detaching now.
-        let incomplete = inputs.growing && parent_size(cx) > cx.geometry.size;
-        if incomplete || cx.now < self.resume_at {
+        let incomplete = inputs.provisioner.is_growing() && parent_size(cx) > cx.geometry.size;
+        if incomplete || cx.now < self.resume_at || self.outstanding > 0 {
             return None;
         }
         match self.step {
-            Step::Filling => return self.next_fill(cx, &inputs),
+            Step::Filling if self.failed.is_some() || !self.queued.is_empty() => {
+                return self.next_fill(cx, inputs.guests_active);
+            }
+            Step::Measuring
+            | Step::Filling
+            | Step::CheckingAll
+            | Step::CheckingHead
+            | Step::CheckingView(_) => {
+                self.advance_pass(cx, inputs);
+            }
+            Step::RequestingSpace => {
+                self.outstanding = 1;
+                let bytes = self.measured.iter().map(|(drive, bytes)| (*drive, *bytes)).collect();
+                let request = MetaRequest::ReserveSpace { branch: cx.branch, job, bytes };
+                cx.call_metad(MetaPurpose::Space(self.round), request);
+            }
             Step::Flushing(up_to) if !inputs.flusher.all_flushed(cx, inputs.window, up_to) => {
                 cx.flush_dirty = true
+            }
+            Step::Flushing(_) => {
+                self.enter(Step::CheckingAll);
+                cx.dirty = true;
             }
             Step::Blocked(index) if cx.attached.views.index <= index => {
                 // metad's notification of a change may have been lost.
                 inputs.seal.refresh_views(cx);
                 self.resume_at = cx.now + BLOCKED_POLL;
             }
-            Step::Flushing(_) | Step::Blocked(_) => {
-                self.enter(Step::CheckingAll);
-                cx.dirty = true;
-            }
-            Step::CheckingAll | Step::CheckingHead | Step::CheckingView(_) => self.check_absence(cx),
-            Step::Detaching => self.request_detach(cx, job, inputs.parents),
+            Step::Blocked(_) => (self.step, cx.dirty) = (Step::CheckingAll, true),
+            Step::Recording => self.record_relink(cx, inputs.provisioner),
+            Step::Detaching => self.request_detach(cx, job, inputs.parents.as_deref()),
         }
         None
     }
 
-    /// Returns the next piece to fill, or else continues the scan.
-    fn next_fill(&mut self, cx: &mut Context, inputs: &JobInputs) -> Option<Piece> {
+    /// Returns the current section, or `None` at the end of the pass.
+    fn section(&mut self, cx: &Context) -> Option<BlockRange> {
+        if self.block >= inherited_blocks(cx, self.chunk) {
+            (self.chunk.0, self.block) = (self.chunk.0 + u32::from(self.block > 0), 0);
+        }
+        let remaining = inherited_blocks(cx, self.chunk).saturating_sub(self.block);
+        (remaining > 0).then(|| BlockRange::new(self.block, SCAN_BLOCKS.min(remaining)))
+    }
+
+    /// The needed blocks of the section, if the parents' status is known. Their zeroes matter only if an
+    /// ancestor remains whose data they could hide.
+    fn needed(&self, section: BlockRange) -> Option<Vec<BlockRange>> {
+        let states = [BlockState::Data, BlockState::Bad, BlockState::Zero];
+        let states = if self.onto.is_some() { &states[..] } else { &states[..2] };
+        Some(ranges_in(states, section, self.inherited.as_ref()?))
+    }
+
+    /// Sends the next request about the current section, or ends the pass.
+    fn advance_pass(&mut self, cx: &mut Context, mut inputs: JobInputs) {
+        while let Some(section) = self.section(cx) {
+            let chunk = self.chunk;
+            match self.needed(section) {
+                Some(needed) if needed.is_empty() => self.next_section(),
+                Some(_) if matches!(self.step, Step::Measuring | Step::Filling) => {
+                    self.outstanding =
+                        cx.call_map(chunk, section, Purpose::FindAbsent(chunk, section)).into();
+                    return;
+                }
+                Some(needed) => return self.check_absence(cx, &needed),
+                None if !self.budget.take(cx.now, section) => return,
+                None => {
+                    let Some(parents) = &mut inputs.parents else { return };
+                    self.outstanding = 1;
+                    let result = parents.scan(cx, self.round, (chunk, section), self.onto);
+                    let Some(Inherited::Scan(round, runs)) = result else { return };
+                    self.parents_scanned(cx.now, round, runs);
+                }
+            }
+        }
+        match self.step {
+            Step::Measuring => self.enter(Step::RequestingSpace),
+            Step::Filling if self.fills > 0 => return,
+            Step::Filling => {
+                self.enter(Step::Flushing(inputs.window.last_seq()));
+                (self.filled_at, self.trouble, cx.flush_dirty) = (cx.rpc.last_token(), None, true);
+            }
+            _ => {
+                self.enter(Step::Recording);
+                self.trouble = None;
+            }
+        }
+        cx.dirty = true;
+    }
+
+    /// Returns the next piece to fill, unless too many are in progress or one has failed.
+    fn next_fill(&mut self, cx: &Context, guests_active: bool) -> Option<Piece> {
         if let Some(chunk) = self.failed {
-            if self.fills == 0 && !self.scanning {
+            if self.fills == 0 {
                 self.failed = None;
                 self.fill_again(cx.now, chunk);
             }
             return None;
         }
-        if self.scanning || self.fills >= if inputs.guests_active { MAX_FILLS_BUSY } else { MAX_FILLS_IDLE } {
+        if self.fills >= if guests_active { MAX_FILLS_BUSY } else { MAX_FILLS_IDLE } {
             return None;
         }
-        if let Some(range) = self.queued.pop_front() {
-            self.fills += 1;
-            return Some(Piece::of_blocks(cx.geometry, PieceKind::Map, self.chunk, range));
-        }
-        while self.chunk.0 < cx.geometry.chunks() {
-            let remaining = inherited_blocks(cx, self.chunk).saturating_sub(self.block);
-            if remaining > 0 {
-                let range = BlockRange::new(self.block, SCAN_BLOCKS.min(remaining));
-                self.scanning = cx.call_map(self.chunk, range, Purpose::FindAbsent(self.chunk, range));
-            }
-            if remaining > 0 || self.fills > 0 {
-                return None;
-            }
-            (self.chunk.0, self.block, self.trouble) = (self.chunk.0 + 1, 0, None);
-        }
-        if self.fills == 0 {
-            self.enter(Step::Flushing(inputs.window.last_seq()));
-            self.filled_at = cx.rpc.last_token();
-            (cx.dirty, cx.flush_dirty) = (true, true);
-        }
-        None
+        let (chunk, range) = self.queued.pop_front()?;
+        self.fills += 1;
+        Some(Piece::of_blocks(cx.geometry, PieceKind::Map, chunk, range))
     }
 
-    /// Handles the block status of a scanned range. `None` means that it will not arrive.
-    pub fn scanned(&mut self, now: Time, chunk: ChunkIndex, range: BlockRange, runs: Option<&[Run]>) {
+    /// Handles the parents' status of the section. `None` means that the scan has failed.
+    pub fn parents_scanned(&mut self, now: Time, round: u64, runs: Option<Vec<Run>>) {
+        if round == self.round {
+            if runs.is_none() {
+                self.resume_at = now + WRITE_RETRY;
+            }
+            self.inherited = runs;
+            self.end_round();
+        }
+    }
+
+    /// Handles the branch's own status of a section. `None` means that it will not arrive.
+    pub fn scanned(&mut self, cx: &Context, (chunk, section): ChunkRange, runs: Option<&[Run]>) {
         // The request may stem from an earlier job.
-        if !self.scanning || self.step != Step::Filling {
+        let expected = self.outstanding > 0 && matches!(self.step, Step::Measuring | Step::Filling);
+        if !expected || (chunk, section.first) != (self.chunk, self.block) {
             return;
         }
-        self.scanning = false;
-        let Some(runs) = runs.filter(|runs| covers(runs, range)) else {
-            self.resume_at = now + REQUEST_RETRY;
-            return;
+        let Some(needed) = self.needed(section) else { return };
+        let Some(runs) = runs.filter(|runs| covers(runs, section)) else {
+            self.resume_at = cx.now + REQUEST_RETRY;
+            return self.end_round();
         };
-        if (chunk, range.first) == (self.chunk, self.block) {
-            self.block = range.end();
-            let absent = ranges_in(&[BlockState::Absent], range, runs);
-            self.queued.extend(absent.into_iter().flat_map(|range| split_at_multiples(range, PIECE_BLOCKS)));
+        let missing = intersect(&needed, &ranges_in(&[BlockState::Absent], section, runs));
+        if self.step == Step::Measuring {
+            let inherited = self.inherited.as_deref().unwrap_or_default();
+            let bytes = allocated_extents(section, inherited, &missing) * EXTENT as u64;
+            for replica in cx.members[chunk].members() {
+                *self.measured.entry(replica.location.drive).or_default() += bytes;
+            }
+        } else {
+            let pieces = missing.into_iter().flat_map(|range| split_at_multiples(range, PIECE_BLOCKS));
+            self.queued.extend(pieces.map(|range| (chunk, range)));
+        }
+        self.next_section();
+    }
+
+    /// Handles metad's decision on the space. `None` means that metad was unavailable.
+    pub fn space_decided(&mut self, now: Time, round: u64, granted: Option<bool>) {
+        match granted {
+            _ if round != self.round => {}
+            None => (self.outstanding, self.resume_at) = (0, now + WRITE_RETRY),
+            Some(true) => {
+                self.enter(Step::Filling);
+                self.trouble = None;
+            }
+            Some(false) => {
+                self.enter(Step::Measuring);
+                self.measured.clear();
+                (self.trouble, self.resume_at) = (Some(JobBlocker::NoSpace), now + SPACE_RETRY);
+            }
         }
     }
 
@@ -204,24 +343,14 @@ impl Flatten {
         }
         if error == Some(GuestError::NoSpace) {
             self.trouble = Some(JobBlocker::NoSpace);
+        } else if self.failed.is_none() {
+            self.trouble = None;
         }
     }
 
-    /// Sends the next round of checks to all replicas of the current chunk.
-    fn check_absence(&mut self, cx: &mut Context) {
-        if self.outstanding > 0 {
-            return;
-        }
-        let (chunk, blocks) = (self.chunk, inherited_blocks(cx, self.chunk));
-        if chunk >= cx.members.end() {
-            self.enter(Step::Detaching);
-            (self.trouble, cx.dirty) = (None, true);
-            return;
-        }
-        if blocks == 0 {
-            (self.chunk, cx.dirty) = (cx.members.end(), true);
-            return;
-        }
+    /// Asks all replicas of the current chunk whether any of the `needed` blocks is absent.
+    fn check_absence(&mut self, cx: &mut Context, needed: &[BlockRange]) {
+        let chunk = self.chunk;
         let slots = cx.members[chunk].in_sync | cx.members[chunk].required;
         if !cx.members[chunk].is_created() || !cx.can_query_all(chunk, slots) {
             // An unavailable replica will soon be dropped, and then need not respond.
@@ -237,7 +366,7 @@ impl Flatten {
         };
         (self.outstanding, self.any_absent) = (slots.len(), false);
         for slot in slots.iter() {
-            let request = Request::FindAbsent { views: views.clone(), include_head, blocks };
+            let request = Request::FindAbsent { views: views.clone(), include_head, ranges: needed.to_vec() };
             cx.call_replica(chunk, slot, Purpose::CheckAbsence(self.round), request);
         }
     }
@@ -249,25 +378,24 @@ impl Flatten {
         }
         let Some(any_absent) = any_absent else {
             // Check all replicas again, with the views that are retained by then.
-            (self.round, self.outstanding, self.resume_at) = (round + 1, 0, cx.now + REQUEST_RETRY);
-            return;
+            (self.step, self.resume_at) = (Step::CheckingAll, cx.now + REQUEST_RETRY);
+            return self.end_round();
         };
         self.any_absent |= any_absent;
         self.outstanding -= 1;
         if self.outstanding > 0 {
             return;
         }
-        self.round += 1;
+        self.end_round();
         match (self.step, self.any_absent) {
-            (Step::CheckingAll, false) => self.chunk.0 += 1,
+            (Step::CheckingAll, false) => self.next_section(),
             (Step::CheckingAll, true) => self.step = Step::CheckingHead,
             (Step::CheckingHead, true) => self.fill_again(cx.now, self.chunk),
             (Step::CheckingHead, false) => self.check_older_view(cx, None),
             (Step::CheckingView(generation), false) => self.check_older_view(cx, Some(generation)),
             (Step::CheckingView(generation), true) => {
-                self.enter(Step::Blocked(cx.attached.views.index));
-                (self.trouble, self.resume_at) =
-                    (Some(JobBlocker::Snapshot { generation }), cx.now + BLOCKED_POLL);
+                (self.step, self.resume_at) = (Step::Blocked(cx.attached.views.index), cx.now + BLOCKED_POLL);
+                self.trouble = Some(JobBlocker::Snapshot { generation });
             }
             (step, _) => unreachable!("no checks are sent during {step:?}"),
         }
@@ -283,13 +411,42 @@ impl Flatten {
         }
     }
 
+    /// Has every required drive record the new link. That must precede the release of the parent, because a
+    /// metad that is restored afterwards depends on the drives' records.
+    fn record_relink(&mut self, cx: &mut Context, provisioner: &Provisioner) {
+        let remaining: Vec<DriveIx> =
+            cx.members.required_drives().filter(|drive| !self.recorded.contains(drive)).collect();
+        if remaining.is_empty() {
+            (self.step, cx.dirty) = (Step::Detaching, true);
+            return;
+        }
+        self.resume_at = cx.now + REQUEST_RETRY;
+        for drive in remaining {
+            let pending = cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::Relink(_)));
+            if !pending && cx.peers.is_reachable(drive) {
+                let info =
+                    BranchInfo { relink: Some(cx.relink_to(self.onto)), ..provisioner.branch_info(cx) };
+                cx.call_drive(drive, Purpose::Relink(self.round), Request::Create { info, chunks: vec![] });
+            }
+        }
+    }
+
+    pub fn relink_recorded(&mut self, round: u64, drive: DriveIx) {
+        if round == self.round {
+            self.recorded.push(drive);
+        }
+    }
+
     fn request_detach(&mut self, cx: &mut Context, job: JobId, parents: Option<&Parents>) {
-        // A read that began before the last fill may still need the parents, which would not serve it
-        // afterwards.
+        // A read that began before the last fill may still need the old parents. Later reads find only those
+        // blocks absent that read the same under the new link.
         let mut older = cx.rpc.calls().take_while(|(token, _)| *token <= self.filled_at);
-        let old_read = older.any(|(_, call)| matches!(call.purpose, Purpose::Fetch(..) | Purpose::Map(..)));
+        if !older.any(|(_, call)| matches!(call.purpose, Purpose::Fetch(..) | Purpose::Map(..))) {
+            self.old_reads_ended.get_or_insert(cx.now);
+        }
         drop(older);
-        if old_read || parents.is_some_and(|parents| parents.waiting_since(true).is_some()) {
+        let oldest_lookup = parents.and_then(|parents| parents.waiting_since(true)).unwrap_or(Time::NEVER);
+        if self.old_reads_ended.is_none_or(|ended| oldest_lookup <= ended) {
             self.resume_at = cx.now + REQUEST_RETRY;
         } else if !self.detaching {
             (self.detaching, self.resume_at) = (true, cx.now + DETACH_RETRY);
@@ -304,7 +461,7 @@ impl Flatten {
 }
 
 fn parent_size(cx: &Context) -> u64 {
-    cx.attached.parents.first().map_or(0, |level| level.size)
+    cx.attached.views.parents.first().map_or(0, |level| level.size)
 }
 
 /// The number of blocks of the chunk that lie within the parent. Blocks beyond its end are never read from
@@ -313,6 +470,32 @@ fn inherited_blocks(cx: &Context, chunk: ChunkIndex) -> u32 {
     let bytes = parent_size(cx).min(cx.geometry.size).saturating_sub(cx.geometry.offset(chunk, 0));
     u32::try_from(bytes.min(cx.geometry.chunk_bytes()).div_ceil(BLOCK as u64))
         .expect("a chunk has at most 2^20 blocks")
+}
+
+/// The blocks that lie in both lists of ordered ranges.
+fn intersect(mut left: &[BlockRange], mut right: &[BlockRange]) -> Vec<BlockRange> {
+    let mut both = vec![];
+    while let Some((a, b)) = left.first().zip(right.first()) {
+        let (first, end) = (a.first.max(b.first), a.end().min(b.end()));
+        both.extend((first < end).then(|| BlockRange::new(first, end - first)));
+        if a.end() == end { left = &left[1..] } else { right = &right[1..] }
+    }
+    both
+}
+
+/// The most extents that copying the `missing` blocks of a section allocates, given the parents' status.
+/// Zeroes take an extent only if they cover it in part.
+fn allocated_extents(section: BlockRange, inherited: &[Run], missing: &[BlockRange]) -> u64 {
+    let mut extents = BTreeSet::new();
+    for part in to_parts(section, inherited, None) {
+        let skipped = missing.partition_point(|range| range.end() <= part.range.first);
+        let ranges = intersect(&[part.range], &missing[skipped..]);
+        let pieces = ranges.into_iter().flat_map(|range| split_at_multiples(range, BLOCKS_PER_EXTENT));
+        let allocating =
+            pieces.filter(|piece| part.state != BlockState::Zero || piece.count < BLOCKS_PER_EXTENT);
+        extents.extend(allocating.map(BlockRange::extent));
+    }
+    extents.len() as u64
 }
 
 /// The writes that copy `inherited` blocks to the places where `own`, the clone's block status of `range`, is

@@ -1,4 +1,5 @@
-//! The background job that metad has assigned to the session: a [`flatten`] or a [`shrink`].
+//! The background job that metad has assigned to the session: a [`flatten`] or a [`shrink`]. A
+//! consolidation is a variant of a flatten.
 //!
 //! Each job update carries its metad log index. Updates older than the attach, or than the last update
 //! applied, are ignored. That makes it safe to act on a job that metad has since ended: a guest that wrote
@@ -15,6 +16,7 @@ use crate::io::flush::Flusher;
 use crate::io::requests::JobOpEnded;
 use crate::io::split::Piece;
 use crate::io::window::WriteWindow;
+use crate::lifecycle::provision::Provisioner;
 use crate::lifecycle::seal::Seal;
 use flatten::Flatten;
 use proto::control::{JobAssignment, JobStatus, JobWork};
@@ -31,14 +33,14 @@ pub(crate) struct JobInputs<'a> {
     pub window: &'a WriteWindow,
     pub flusher: &'a Flusher,
     pub seal: &'a mut Seal,
-    pub parents: Option<&'a Parents>,
+    pub parents: Option<&'a mut Parents>,
     pub guests_active: bool,
-    pub growing: bool,
+    pub provisioner: &'a Provisioner,
 }
 
 #[derive(Clone, Debug)]
 enum Job {
-    Flatten(Flatten),
+    Flatten(Box<Flatten>),
     Shrink(Shrink),
 }
 
@@ -85,7 +87,7 @@ impl Jobs {
         }
         self.as_of = at;
         let order = order.filter(|order| match order.work {
-            JobWork::Flatten => clone,
+            JobWork::Flatten | JobWork::Consolidate { .. } => clone,
             JobWork::Shrink { .. } => !clone && cx.is_maintenance(),
         });
         if self.current.as_ref().map(|(id, _)| *id) == order.map(|order| order.job) {
@@ -113,7 +115,10 @@ impl Jobs {
     fn begin(&mut self, order: Option<JobAssignment>) {
         self.replacement = None;
         self.current = order.map(|order| match order.work {
-            JobWork::Flatten => (order.job, Job::Flatten(Flatten::default())),
+            JobWork::Flatten => (order.job, Job::Flatten(Box::new(Flatten::new(order.job)))),
+            JobWork::Consolidate { onto } => {
+                (order.job, Job::Flatten(Box::new(Flatten::consolidation(order.job, onto))))
+            }
             JobWork::Shrink { from, to, discard } => (order.job, Job::Shrink(Shrink::new(from, to, discard))),
         });
     }

@@ -107,6 +107,7 @@ impl Provisioner {
     }
 
     pub fn branch_info(&self, cx: &Context) -> BranchInfo {
+        let relink = cx.relink_to(cx.attached.views.parents.first().copied());
         BranchInfo {
             branch: cx.branch,
             label: VolumeLabel {
@@ -116,6 +117,7 @@ impl Provisioner {
             },
             geometry: self.geometry_to_record(cx),
             parent: cx.attached.origin,
+            relink: (relink.point() != cx.attached.origin).then_some(relink),
             generation: cx.generation,
         }
     }

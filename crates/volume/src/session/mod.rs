@@ -27,6 +27,7 @@ use crate::io::flush::Flusher;
 use crate::io::reads::Reads;
 use crate::io::requests::Requests;
 use crate::io::window::WriteWindow;
+use crate::io::zeroes::ScanBudget;
 use crate::jobs::Jobs;
 use crate::lifecycle::close::Closer;
 use crate::lifecycle::provision::Provisioner;
@@ -58,6 +59,8 @@ pub struct Session {
     window: WriteWindow,
     reads: Reads,
     credits: Credits,
+    /// Paces the block status queries of zero writes.
+    zero_scans: ScanBudget,
     flusher: Flusher,
     detector: FailureDetector,
     recovery: Recovery,
@@ -88,6 +91,7 @@ impl Session {
             window: WriteWindow::new(cx.epoch),
             reads: Reads::default(),
             credits: Credits::default(),
+            zero_scans: ScanBudget::default(),
             flusher: Flusher::default(),
             detector: FailureDetector::new(now),
             recovery: Recovery::default(),
@@ -97,7 +101,7 @@ impl Session {
             provisioner: Provisioner::new(&mut cx, &configurations),
             seal: Seal::default(),
             closer: Closer::default(),
-            parents: (!cx.attached.parents.is_empty()).then(Parents::default),
+            parents: (!cx.attached.views.parents.is_empty()).then(Parents::default),
             jobs: Jobs::new(index),
             wait_state: Waits::new(now),
             next_tick: now,

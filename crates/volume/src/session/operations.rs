@@ -3,6 +3,7 @@
 //! | operation | stages after the range lock |
 //! | --- | --- |
 //! | write, zero | read the edge blocks if unaligned, wait for the links and for a seal's pause, reserve space, send |
+//! | zero that may take space | first map the range, and wait for the leases instead if it reads as zeroes |
 //! | read | fetch, wait for overlapping writes and for the leases |
 //! | map | query one replica, then the parents, then wait like a read |
 //! | verify | compare all in-sync replicas |
@@ -19,6 +20,7 @@ use crate::io::reads::{Fetch, FetchKind, Part, covers};
 use crate::io::split::{Piece, PieceKind};
 use crate::io::verify::{Comparison, Hashes, Verdict};
 use crate::io::window::NewWrite;
+use crate::io::zeroes;
 use crate::jobs::JobInputs;
 use crate::jobs::flatten::plan_writes;
 use crate::recovery::repair::Repair;
@@ -26,7 +28,7 @@ use crate::request::GuestError;
 use crate::rpc::Purpose;
 use proto::control::JobAssignment;
 use proto::message::{BlockState, Request, Run, View};
-use proto::{BlockRange, ChunkIndex, CommitIndex, PageBuf, Ticket};
+use proto::{BlockRange, BranchViews, ChunkIndex, CommitIndex, PageBuf, Ticket};
 use std::collections::BTreeSet;
 
 impl Session {
@@ -68,7 +70,15 @@ impl Session {
                     self.fetch(id, FetchKind::Edge(edge), BlockRange::new(block, 1));
                 }
             }
+            OpKind::Zero if zeroes::checks_status(&self.cx, &self.window, op) => {
+                if self.zero_scans.take(self.cx.now, piece.range) {
+                    self.start_map(id, piece);
+                } else {
+                    self.requests.stall(id);
+                }
+            }
             OpKind::Write(_) | OpKind::Zero => self.send_op(id),
+            OpKind::AlreadyZero(_) => unreachable!("the operation has already run"),
             OpKind::Read(_) => self.fetch(id, FetchKind::Guest, piece.range),
             OpKind::Map(_) | OpKind::Fill { .. } => self.start_map(id, piece),
             OpKind::Verify(_) => match Comparison::start(&mut self.cx, id, piece) {
@@ -198,9 +208,13 @@ impl Session {
             let writes = plan_writes(piece.range, &runs, &std::mem::take(inherited));
             return self.start_fill_writes(id, piece.chunk, writes);
         }
+        let is_zero = matches!(op.kind, OpKind::Zero);
+        if is_zero && zeroes::frees_space(piece.range, &runs) {
+            return self.send_op(id);
+        }
         // In a map of changes, an absent block is an unchanged one, so the parents do not matter.
-        let incomplete =
-            piece.kind == PieceKind::Map && runs.iter().any(|run| run.state == BlockState::Absent);
+        let incomplete = (is_zero || piece.kind == PieceKind::Map)
+            && runs.iter().any(|run| run.state == BlockState::Absent);
         let result = match self.parents.as_mut().filter(|_| incomplete) {
             Some(parents) => parents.complete_map(&self.cx, id, piece, &runs),
             None => Some(Inherited::Map(id, runs)),
@@ -210,7 +224,18 @@ impl Session {
 
     fn deliver_inherited(&mut self, result: Inherited) {
         match result {
-            Inherited::Map(id, runs) => self.requests.read_arrived(&self.cx, id, OpKind::Map(runs)),
+            Inherited::Map(id, runs) => match self.requests[id].kind {
+                OpKind::Zero if zeroes::has_data(&runs) => self.send_op(id),
+                OpKind::Zero => self.requests.found_zero(id, self.window.last_done()),
+                _ => self.requests.read_arrived(&self.cx, id, OpKind::Map(runs)),
+            },
+            Inherited::Scan(tag, runs) => {
+                self.cx.dirty = true;
+                if let Some(flatten) = self.jobs.flatten() {
+                    flatten.parents_scanned(self.cx.now, tag, runs);
+                }
+            }
+            Inherited::ViewUnknown => self.seal.refresh_views(&mut self.cx),
             Inherited::Blocks(fetch, parts) => {
                 let fetch = self.reads.inherited(&mut self.cx, fetch, parts);
                 self.deliver(fetch);
@@ -224,6 +249,15 @@ impl Session {
         parents.advance(&self.cx);
         while let Some(result) = self.parents.as_mut().and_then(|parents| parents.poll(&mut self.cx)) {
             self.deliver_inherited(result);
+        }
+    }
+
+    pub(super) fn views_received(&mut self, views: BranchViews) {
+        let relinked =
+            views.index > self.cx.attached.views.index && views.parents != self.cx.attached.views.parents;
+        self.seal.views_received(&mut self.cx, views);
+        if let Some(parents) = self.parents.as_mut().filter(|_| relinked) {
+            parents.relink(&self.cx);
         }
     }
 
@@ -276,9 +310,9 @@ impl Session {
                 window: &self.window,
                 flusher: &self.flusher,
                 seal: &mut self.seal,
-                parents: self.parents.as_ref(),
+                parents: self.parents.as_mut(),
                 guests_active: self.requests.has_requests() || self.requests.has_flushes(),
-                growing: self.provisioner.is_growing(),
+                provisioner: &self.provisioner,
             };
             let Some(piece) = self.jobs.advance(&mut self.cx, inputs) else { return };
             let id =

@@ -135,6 +135,10 @@ impl Session {
                 self.scan_ended(call, Some(&runs));
             }
             (Purpose::CheckAbsence(round), Reply::Absence { any }) => self.absence_checked(round, Some(any)),
+            (Purpose::Relink(round), Reply::Done) => {
+                cx.dirty = true;
+                self.jobs.flatten().into_iter().for_each(|flatten| flatten.relink_recorded(round, drive));
+            }
             (Purpose::Verify(op, ..), Reply::Verified { extents, bad }) => {
                 self.hashes_received(op, Some(Hashes { extents, bad_blocks: bad }));
             }
@@ -189,7 +193,11 @@ impl Session {
             Purpose::CheckAbsence(_) => self.query_refused(call, token, refusal, None),
             // Any other refusal comes from the drive itself, which shows that it serves.
             Purpose::Ping if !is_unavailable(refusal) => self.drive_serves_again(drive),
-            Purpose::Ping | Purpose::EndDoubt | Purpose::Abandoned | Purpose::Size(_) => {}
+            Purpose::Ping
+            | Purpose::EndDoubt
+            | Purpose::Abandoned
+            | Purpose::Size(_)
+            | Purpose::Relink(_) => {}
         }
     }
 
@@ -253,7 +261,7 @@ impl Session {
             // The senders of these requests notice by themselves that they need to repeat them.
             Purpose::Flush | Purpose::Fence | Purpose::Size(_) | Purpose::EndDoubt | Purpose::Credits => {}
             Purpose::BeginResync(_) | Purpose::CreateTarget(_) | Purpose::Copy(_) => {}
-            Purpose::Ping | Purpose::Abandoned => {}
+            Purpose::Relink(_) | Purpose::Ping | Purpose::Abandoned => {}
         }
     }
 
@@ -271,7 +279,7 @@ impl Session {
                 parents.presence_received(&self.cx, call.drive, section, runs)
             }
             (Purpose::FindAbsent(chunk, range), _, Some(flatten)) => {
-                flatten.scanned(self.cx.now, chunk, range, runs)
+                flatten.scanned(&self.cx, (chunk, range), runs)
             }
             (Purpose::FindWritten(chunk, range), ..) => self.shrink_scanned(chunk, range, runs),
             _ => {}
@@ -314,7 +322,7 @@ impl Session {
             MetaResponse::Created { configurations, placement } => {
                 return self.placement_decided(configurations, placement);
             }
-            MetaResponse::Views { views, .. } => self.seal.views_received(&mut self.cx, views),
+            MetaResponse::Views { views, .. } => self.views_received(views),
             MetaResponse::Job { index, job, geometry, placement, .. } => {
                 self.provisioner.resize(&mut self.cx, index, geometry, placement);
                 self.update_job(index, job);
@@ -334,6 +342,13 @@ impl Session {
             MetaPurpose::Detach if is_ok && self.cx.phase == Phase::Detaching => self.end(CloseReason::Clean),
             MetaPurpose::Detach => self.closer.detach_failed(now),
             MetaPurpose::Views(reported) => self.seal.request_ended(now, reported.filter(|_| has_views)),
+            MetaPurpose::Space(round) => {
+                let granted = (!unavailable).then_some(is_ok);
+                self.jobs
+                    .flatten()
+                    .into_iter()
+                    .for_each(|flatten| flatten.space_decided(now, round, granted));
+            }
             MetaPurpose::DetachParent(job) => self.jobs.detach_request_ended(job, has_views),
             MetaPurpose::Shrunk => self.jobs.shrink().into_iter().for_each(|shrink| shrink.report_ended(now)),
             MetaPurpose::DataLoss => self.recovery.loss_report_ended(now, is_ok),

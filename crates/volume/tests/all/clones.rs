@@ -334,8 +334,9 @@ fn assert_matches_model(world: &mut World, expected: &BTreeMap<u64, Vec<u8>>, ab
         world.history.maps[&ticket].iter().flat_map(|r| (0..r.count).map(|_| r.state)).collect();
     assert_eq!(states.len(), 64);
     for (b, s) in states.iter().enumerate() {
-        assert_eq!(*s == BlockState::Absent, absent[b], "block {b}");
-        assert!(*s != BlockState::Zero || expected[&(b as u64)].iter().all(|x| *x == 0), "block {b}");
+        // A block that was absent may stay absent when it is zeroed.
+        assert!(!absent[b] || *s == BlockState::Absent, "block {b}");
+        assert!(*s == BlockState::Data || expected[&(b as u64)].iter().all(|x| *x == 0), "block {b}");
     }
     // Compare entire blocks, because a block's value covers only its first eight bytes.
     for d in 1..=3u64 {

@@ -37,7 +37,7 @@ fn job_blocker(world: &World) -> Option<JobBlocker> {
 fn run_until_detached(world: &mut World) {
     for _ in 0..400 {
         world.run_rounds(20);
-        if !world.metad.views().linked_to_parent {
+        if !world.metad.is_linked() {
             return;
         }
     }
@@ -82,7 +82,7 @@ fn a_partly_created_clone_is_detached_only_after_all_chunks_are_created_and_fill
     world.attach(NodeId(1), SessionKind::Guest);
     assign_flatten(&mut world, Some(JOB));
     world.run_rounds(400);
-    assert!(world.hosts[0].session.is_serving() && world.metad.views().linked_to_parent);
+    assert!(world.hosts[0].session.is_serving() && world.metad.is_linked());
     world.withhold = |_| false;
     run_until_detached(&mut world);
     for block in 4096..4136 {
@@ -104,7 +104,7 @@ fn the_detach_waits_for_reads_that_started_before_the_last_copy() {
     let held = replies.remove(at).unwrap();
     assign_flatten(&mut world, Some(JOB));
     world.run_rounds(350);
-    assert!(world.metad.views().linked_to_parent, "the pending read may still need the parent");
+    assert!(world.metad.is_linked(), "the pending read may still need the parent");
     world.queue_reply(0, NodeId(1), held);
     assert_eq!(complete(&mut world, late), [55, expected[&1]]);
     run_until_detached(&mut world);
@@ -118,7 +118,7 @@ fn parents_are_released_if_the_job_ends_before_the_detach_response_arrives() {
     let (host, token, request) = world.take_withheld_request();
     let epoch = world.hosts[host].epoch;
     let response = world.metad.apply(epoch, &request);
-    assert!(!world.metad.views().linked_to_parent);
+    assert!(!world.metad.is_linked());
     // This read leaves a block status request to the parent pending.
     let ticket = read(&mut world, 100, 1);
     let index = world.metad.views().index;
@@ -140,7 +140,7 @@ fn a_snapshot_that_needs_the_parent_blocks_the_detach_and_is_reported() {
     world.run_rounds(40);
     assign_flatten(&mut world, Some(JOB));
     world.run_rounds(1500);
-    assert!(world.metad.views().linked_to_parent);
+    assert!(world.metad.is_linked());
     assert_eq!(job_blocker(&world), Some(JobBlocker::Snapshot { generation: Generation(1) }));
     // A snapshot taken now contains all blocks, so it does not block the job.
     assert!(world.snapshot(false));
@@ -188,7 +188,7 @@ fn a_flatten_without_space_waits_and_reports_it() {
     assign_flatten(&mut world, Some(JOB));
     world.run_rounds(400);
     assert_eq!(job_blocker(&world), Some(JobBlocker::NoSpace));
-    assert!(world.metad.views().linked_to_parent);
+    assert!(world.metad.is_linked());
     world.set_full(&[1, 2, 3], false);
     run_until_detached(&mut world);
 }
@@ -204,7 +204,7 @@ fn a_cancelled_flatten_stops_and_a_new_session_resumes_an_interrupted_one() {
     let blocks_written = world.drive(DriveId(10)).current.len();
     world.run_rounds(100);
     assert_eq!(world.drive(DriveId(10)).current.len(), blocks_written, "nothing more is written");
-    assert!(blocks_written < 4 * 4096 && world.metad.views().linked_to_parent);
+    assert!(blocks_written < 4 * 4096 && world.metad.is_linked());
     assign_flatten(&mut world, Some(JobId(8)));
     world.run_rounds(6);
     world.kill_session(0);
@@ -291,7 +291,9 @@ proptest! {
 fn seeded_bug_that_detaches_under_a_snapshot_is_detected() {
     let mut world = World::new(1, 4, Metad::with_chunks(1));
     world.bugs = Bugs { detach_under_snapshot: true, ..Bugs::default() };
-    world.set_ancestors(Ancestors::new(&mut Rng::seeded(1), 24, &[CHUNK], &[], 4));
+    let mut ancestors = Ancestors::new(&mut Rng::seeded(1), 24, &[CHUNK], &[], 4);
+    ancestors.contents[0].insert((0, 5), 55);
+    world.set_ancestors(ancestors);
     world.attach(NodeId(1), SessionKind::Guest);
     world.run_rounds(20);
     assert!(world.snapshot(false));

@@ -491,6 +491,9 @@ fn zeroing_over_a_snapshot_probes_for_space_and_a_discard_without_space_is_skipp
     let mut world = world_with_block_1();
     let zero = |world: &mut World, op: GuestOp| {
         let ticket = world.submit(0, Kind::Write(vec![0]), 1, 1, op);
+        // The local replica first reports the block status.
+        while world.deliver_to_replica(0, NodeId(1)) {}
+        while world.deliver_to_session(0, NodeId(1)) {}
         let probed = world.hosts[0].links[&NodeId(2)].to_replica.iter().any(|f| {
             matches!(f.request, Request::Credit { probe: Some(message::SpaceProbe { zero: true, .. }), .. })
         });

@@ -513,14 +513,17 @@ fn a_read_stops_waiting_for_a_parent_after_a_flatten() {
     for (_, replica) in world.replicas.iter_mut().filter(|(key, _)| key.0 == parent) {
         replica.refusal_override = Some(Refusal::UnknownView);
     }
-    let ticket = world.submit(0, 0, 6, RequestKind::Read);
-    world.run_rounds(300);
-    assert!(!world.results.contains_key(&ticket), "the read needs blocks of the parent");
-    // Flatten the clone: copy all inherited blocks and detach it.
-    for block in (0..EDGE).chain(BLOCKS - EDGE..BLOCKS) {
+    // The snapshot has all of the parent's data, as a flatten requires, but neither has block 5.
+    for block in 0..5 {
         let expected = world.visible_value(0, block).unwrap_or(0);
         world.contents[0].insert((0, block), expected);
     }
+    for level in &mut world.contents {
+        level.remove(&(0, 5));
+    }
+    let ticket = world.submit(0, 0, 6, RequestKind::Read);
+    world.run_rounds(300);
+    assert!(!world.results.contains_key(&ticket), "only the parent knows that the block is absent");
     world.flattened = true;
     world.run_rounds(300);
     assert!(world.results[&ticket].is_ok());

@@ -105,10 +105,7 @@ fn format_copy(report: &Value, file: &Path) -> String {
     for (key, meaning) in [
         ("lost", "is lost and was replaced by zeroes, because no drive has an intact copy"),
         ("stale", "may be out of date, because an in-sync replica is missing or damaged"),
-        (
-            "parentless",
-            "would come from a parent that no drive has; nothing is lost if the clone was flattened",
-        ),
+        ("parentless", "would come from a parent that no drive has"),
     ] {
         let ranges = array(key);
         let total: u64 = ranges.iter().filter_map(|range| range["length"].as_u64()).sum();

@@ -373,7 +373,7 @@ impl Service {
         placer: &Placer,
     ) -> bool {
         let to_seal = row.sealing.is_some_and(|s| !s.drained) || state.index.unclosed.contains(&branch);
-        let job = state.running_job(branch).is_some();
+        let job = state.running_job(branch).is_some_and(|job| self.consolidations.parked(job).is_none());
         let ordered = self.planner.wanted.contains_key(&branch)
             || self.planner.balance.wants(branch)
             || self.needs_repair(state, branch);

@@ -170,7 +170,10 @@ impl Service {
         let status = reported.and_then(|s| s.job).filter(|s| s.job == id);
         let reason = match (row, status) {
             (None, _) => failure_reason(job),
-            (Some(_), None) => "waiting for a session".to_owned(),
+            (Some(_), None) => match self.consolidations.parked(id) {
+                Some(blocker) => describe_problem(state, job.branch, blocker),
+                None => "waiting for a session".to_owned(),
+            },
             (Some(_), Some(s)) => {
                 s.blocker.map_or_else(String::new, |t| describe_problem(state, job.branch, t))
             }

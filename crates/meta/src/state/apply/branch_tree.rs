@@ -90,6 +90,19 @@ impl MetaState {
         link.map(|level| self.release(level, branch))
     }
 
+    /// Links a branch to one of its ancestors, or to none, and erases the ancestors that become unreferenced.
+    pub(crate) fn relink(&mut self, branch: BranchId, onto: Option<Level>) {
+        let row = self.branches.get_mut(&branch).expect("the caller looked it up");
+        let old = row.parent_link().expect("the caller checked for a link");
+        (row.parent, row.parent_linked) = (onto.or(row.parent), onto.is_some());
+        if let Some(level) = onto {
+            self.index.forks.entry((level.branch, level.generation)).or_default().insert(branch);
+        }
+        self.views_changed(branch);
+        let parent = self.release(old, branch);
+        self.erase_if_unreferenced(parent);
+    }
+
     /// Drops the reference of `fork` to its parent's generation. Returns the parent branch.
     pub(crate) fn release(&mut self, level: Level, fork: BranchId) -> BranchId {
         let key = (level.branch, level.generation);

@@ -103,6 +103,7 @@ impl MetaState {
                 Response::Internal(self.apply_list_acked(*drive, *branch, *index))
             }
             Op::Flatten { .. }
+            | Op::Consolidate { .. }
             | Op::JobCancel { .. }
             | Op::DetachParent { .. }
             | Op::Balance

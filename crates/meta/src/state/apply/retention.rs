@@ -49,7 +49,7 @@ impl MetaState {
             sealing: row.sealing.map(sealing),
             retained: self.retained(branch),
             has_volume: self.is_named(branch),
-            linked_to_parent: row.parent_linked,
+            parents: self.levels_below(branch),
         })
     }
 

@@ -243,7 +243,7 @@ impl MetaState {
             kind: row.session.map_or(SessionKind::Guest, |s| s.kind),
             geometry: row.geometry,
             views: self.views(branch)?,
-            parents: self.levels_below(branch),
+
             origin: row.parent.map(|l| (l.branch, l.generation)),
             job: self.job_order(branch),
             settings: row.session_settings(),

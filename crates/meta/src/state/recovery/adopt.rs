@@ -85,7 +85,7 @@ impl MetaState {
         }
         let mut new = vec![(branch, reconstructed(branch)?)];
         loop {
-            let parent = new.last().and_then(|(b, found)| found.parent.filter(|(p, _)| p < b));
+            let parent = new.last().and_then(|(b, found)| self.adopted_after(found).filter(|(p, _)| p < b));
             let Some((parent, _)) = parent else { return Ok(Adoption { new, replaced: None }) };
             if unknown(parent) {
                 let found = reconstructed(parent)?;
@@ -111,12 +111,27 @@ impl MetaState {
         }
     }
 
+    /// Returns the view whose branch must be adopted before this one. That is its current parent, unless the
+    /// branch that it replaced in a rollback still has snapshots.
+    fn adopted_after(&self, found: &Reconstructed) -> Option<(BranchId, Generation)> {
+        let replaced = found
+            .parent
+            .is_some_and(|(p, _)| self.was_replaced_by_rollback(p) && self.reconstruct(p).is_ok());
+        found.relink.filter(|_| !replaced).map_or(found.parent, |relink| relink.point())
+    }
+
     /// Creates the rows of an adopted branch.
     fn insert_found(&mut self, at: u64, branch: BranchId, volume: VolumeId, found: Reconstructed) {
         let copies = u8::try_from(found.copies).unwrap_or(COPIES_MAX);
         let class = Class::of_copies(copies.clamp(1, COPIES_MAX));
         let parent = found.parent.filter(|(p, _)| *p < branch);
         let (level, parent_linked) = match parent {
+            Some(_) if let Some(onto) = found.relink.and_then(|relink| relink.parent) => {
+                (Some(onto), self.link_to_parent(onto.branch, onto.generation, onto.size).1)
+            }
+            Some((branch, generation)) if found.relink.is_some() => {
+                (Some(Level { branch, generation, size: found.geometry.size }), false)
+            }
             Some((p, g)) => self.link_to_parent(p, g, found.geometry.size),
             None => (None, false),
         };
@@ -133,8 +148,7 @@ impl MetaState {
         self.install(at, branch, found);
     }
 
-    /// Returns the parent view of an adopted branch, and whether to link to it. The drives do not record
-    /// whether the branch was flattened. If it was, the link is harmless, because nothing is read through it.
+    /// Returns the parent view of an adopted branch, and whether that still exists to link to.
     fn link_to_parent(
         &mut self,
         parent: BranchId,
@@ -160,8 +174,10 @@ impl MetaState {
     /// Returns an ancestor of a found branch that is neither in the metadata nor in any inventory. Only an
     /// administrator can know whether it was deleted or its nodes are still offline.
     pub(super) fn unreported_ancestor(&self, branch: BranchId) -> Option<BranchId> {
-        let parent =
-            |b: &BranchId| self.found_of(*b).find_map(|(_, f)| f.parent).map(|p| p.0).filter(|p| p < b);
+        let parent = |b: &BranchId| {
+            let (parent, relink) = self.reported_link(*b);
+            relink.map_or(parent, |relink| relink.point()).map(|p| p.0).filter(|p| p < b)
+        };
         let ancestors = std::iter::successors(parent(&branch), parent);
         ancestors.take_while(|p| !self.branches.contains_key(p)).find(|p| self.found_of(*p).next().is_none())
     }

@@ -23,7 +23,7 @@ use proto::inventory::BranchInventory;
 use proto::limits::{COPIES_MAX, LINEAGE_BITS};
 use proto::{
     BranchId, ConfigNumber, Configuration, DriveId, Epoch, Generation, MemberState, MountId, NodeId,
-    ProcessNumber,
+    ProcessNumber, Relink,
 };
 use std::collections::BTreeSet;
 
@@ -232,6 +232,7 @@ impl MetaState {
         self.mark_dirty(Key::Frozen(branch));
         self.mark_dirty(Key::Branch(branch));
         self.install_snapshots(at, branch, &found);
+        found.relink.into_iter().for_each(|relink| self.install_relink(branch, relink));
         self.drop_found_members(branch);
         self.update_branch_health(at, branch);
         self.note_unclosed(branch);
@@ -249,6 +250,25 @@ impl MetaState {
         let class = self.branches[&branch].class;
         if let Some(copies) = found.map(|n| n.min(COPIES_MAX)).filter(|n| *n > class.copies) {
             self.set_class(branch, class.with(ClassChange { copies: Some(copies), min_in_sync: None }));
+        }
+    }
+
+    /// Repeats a flatten or consolidation that completed after the backup.
+    fn install_relink(&mut self, branch: BranchId, relink: Relink) {
+        let levels = self.levels_below(branch);
+        let newer = levels.first().is_some_and(|link| relink.point() < Some((link.branch, link.generation)));
+        let known = relink.parent.is_none_or(|onto| levels.iter().any(|level| level.branch == onto.branch));
+        if !newer || !known || !relink.covers(&self.retained(branch)) {
+            return;
+        }
+        self.relink(branch, relink.parent);
+        // The drives have erased the layers that the job freed, so those would stay frozen forever.
+        for layer in levels.into_iter().map(|level| level.branch) {
+            let unused = !self.is_named(layer) && self.retained(layer).is_empty();
+            if unused && self.found_of(layer).next().is_none() && self.frozen.remove(&layer).is_some() {
+                self.mark_dirty(Key::Frozen(layer));
+                self.erase_if_unreferenced(layer);
+            }
         }
     }
 

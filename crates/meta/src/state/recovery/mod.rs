@@ -165,8 +165,10 @@ impl MetaState {
     /// Returns the unadopted branches that are forked from this branch: from generation `of`, or from any if
     /// it is `None`.
     pub(crate) fn found_forks(&self, branch: BranchId, of: Option<Generation>) -> BTreeSet<BranchId> {
-        let reads =
-            |f: &BranchInventory| f.parent.is_some_and(|(p, g)| p == branch && of.is_none_or(|of| of == g));
+        let reads = |f: &BranchInventory| {
+            let mut links = f.parent.into_iter().chain(f.relink.and_then(|relink| relink.point()));
+            links.any(|(p, g)| p == branch && of.is_none_or(|of| of == g))
+        };
         let unknown = self.found.iter().filter(|((b, _), f)| !self.branches.contains_key(b) && reads(f));
         unknown.map(|((b, _), _)| *b).collect()
     }

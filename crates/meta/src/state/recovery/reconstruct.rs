@@ -15,7 +15,7 @@ use proto::inventory::{BranchInventory, ReplicaInventory, StoredRetention};
 use proto::limits::LINEAGE_BITS;
 use proto::{
     BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation, Geometry, Member,
-    MemberState, NodeId, VolumeLabel,
+    MemberState, NodeId, Relink, VolumeLabel,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,6 +51,8 @@ pub(super) struct Reconstructed {
     /// side; the excess reads as zeroes.
     pub view_size: u64,
     pub parent: Option<(BranchId, Generation)>,
+    /// The link that has replaced the one to `parent`.
+    pub relink: Option<Relink>,
     /// The newest epoch on any drive.
     pub epoch: Epoch,
     /// The node that held `epoch`.
@@ -279,18 +281,28 @@ impl MetaState {
         let written =
             sources.reported.iter().map(|(_, b)| b.generation).max().expect("at least one drive reported");
         let generation = sources.row.map_or(written, |r| r.generation.max(written)).max(list.head);
+        let (parent, relink) = self.reported_link(branch);
         Ok(Reconstructed {
             label: self.found_label(branch).cloned().unwrap_or_default(),
             copies: sources.copies(expected),
             chunks,
             geometry,
             view_size,
-            parent: newest.parent,
+            parent,
+            relink: relink.filter(|relink| relink.covers(&list.retained)),
             epoch: newest.epoch,
             holder: newest.holder,
             generation: Generation(generation.0.saturating_add(GENERATION_GAP)),
             list: list.clone(),
         })
+    }
+
+    /// Returns the parent that the drives record for a branch, and the link that has replaced it. A link only
+    /// ever moves to an older ancestor, so the furthest one is the newest.
+    pub(super) fn reported_link(&self, branch: BranchId) -> (Option<(BranchId, Generation)>, Option<Relink>) {
+        let parent = self.found_of(branch).filter_map(|(_, found)| found.parent).min();
+        let relink = Relink::furthest(self.found_of(branch).filter_map(|(_, found)| found.relink));
+        (parent, relink.filter(|relink| relink.point() < parent))
     }
 
     /// Returns the branch as it is in the backup. Used when it was being created and no drive has it yet.
@@ -303,6 +315,7 @@ impl MetaState {
             geometry: row.geometry,
             view_size: row.geometry.size,
             parent: row.parent.map(|l| (l.branch, l.generation)),
+            relink: None,
             epoch: row.epoch,
             holder: NodeId(0),
             generation: row.generation,

@@ -507,7 +507,9 @@ impl Fleet {
             }
             if let Some(JobAssignment { job, work }) = s.job.filter(|_| self.job_blocker.is_none()) {
                 let request = match work {
-                    JobWork::Flatten => MetaRequest::Flattened { branch, epoch, job },
+                    JobWork::Flatten | JobWork::Consolidate { .. } => {
+                        MetaRequest::Flattened { branch, epoch, job }
+                    }
                     JobWork::Shrink { .. } => {
                         assert_eq!(s.kind, SessionKind::Maintenance, "no guest is attached during a shrink");
                         MetaRequest::Shrunk { branch, epoch, job, last_written: self.written }

@@ -64,9 +64,9 @@ fn a_clone_reads_through_its_snapshot_and_all_ancestors() {
     let (_, nested_branch) = world.lookup("d");
     run_maintenance(&mut world, nested_branch, true);
     let below = vec![Level { branch: fork, generation: g(1), size: 64 * MIB }, level];
-    assert_eq!(world.guest(nested_branch, 2).parents, below);
-    assert_eq!(world.guest(fork, 2).parents, vec![level]);
-    assert_eq!(world.guest(branch, 2).parents, vec![]);
+    assert_eq!(world.guest(nested_branch, 2).views.parents, below);
+    assert_eq!(world.guest(fork, 2).views.parents, vec![level]);
+    assert_eq!(world.guest(branch, 2).views.parents, vec![]);
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn a_rollback_takes_over_the_name_and_leaves_the_snapshots() {
         after: None,
     };
     let MetaResponse::Attached(a) = world.node(by_name) else { panic!("refused") };
-    assert_eq!((a.branch, a.parents, a.name), (new, vec![level], "v".to_owned()));
+    assert_eq!((a.branch, a.views.parents, a.name), (new, vec![level], "v".to_owned()));
     // A delayed duplicate is refused, and so is a rollback while a guest is attached.
     assert_eq!(world.admin(rollback_op(volume, branch, branch, 1)), err_changed("v"));
     assert!(matches!(

@@ -60,7 +60,7 @@ fn detaching_from_the_parent_needs_the_current_epoch_and_job() {
     let level = Level { branch, generation: Generation(1), size: SIZE };
     let order = JobAssignment { job, work: JobWork::Flatten };
     assert_eq!(
-        (attachment.job, attachment.parents, attachment.origin),
+        (attachment.job, attachment.views.parents, attachment.origin),
         (Some(order), vec![level], Some((branch, Generation(1))))
     );
     let linked = |world: &World| world.state.branches()[&fork].parent_linked;
@@ -74,7 +74,7 @@ fn detaching_from_the_parent_needs_the_current_epoch_and_job() {
     let MetaResponse::Views { views, .. } = world.node(Op::DetachParent { branch: fork, epoch, job }) else {
         panic!("no views")
     };
-    assert!(!views.linked_to_parent && !linked(&world));
+    assert!(views.parents.is_empty() && !linked(&world));
     assert_eq!((state(&world, 1), world.state.running_job(fork)), (JobState::Done, None));
     let before = world.state.clone();
     world.node(Op::DetachParent { branch: fork, epoch, job });
@@ -84,7 +84,7 @@ fn detaching_from_the_parent_needs_the_current_epoch_and_job() {
     // The origin is still reported, because the drives record it permanently.
     let attachment = world.guest(fork, 2);
     assert_eq!(
-        (attachment.job, attachment.parents, attachment.origin),
+        (attachment.job, attachment.views.parents, attachment.origin),
         (None, vec![], Some((branch, Generation(1))))
     );
     let not_a_clone = AdminRefusal::NotAClone { name: "c".into() };

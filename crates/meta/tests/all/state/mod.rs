@@ -3,6 +3,7 @@
 
 mod clones;
 mod commands;
+mod consolidate;
 mod flatten;
 mod migration;
 mod nodes;

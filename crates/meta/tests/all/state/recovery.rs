@@ -47,6 +47,7 @@ fn inventory_of(truth: &MetaState, drive: DriveId) -> Vec<BranchInventory> {
             label: truth.label(*id),
             geometry: row.geometry,
             parent: row.parent.map(|l| (l.branch, l.generation)),
+            relink: None,
             epoch: row.epoch,
             holder,
             served_epoch: row.epoch,
@@ -700,7 +701,9 @@ fn a_rollback_since_the_backup_is_recovered_by_adopting_the_new_branch() {
     );
     assert_eq!(world.state.volumes()[&v].branch, now);
     assert!(!world.state.is_frozen(branch) && world.state.retained(branch).contains(Generation(1)));
-    assert!(matches!(attach(&mut world, now, 1, None), MetaResponse::Attached(a) if a.parents.len() == 1));
+    assert!(
+        matches!(attach(&mut world, now, 1, None), MetaResponse::Attached(a) if a.views.parents.len() == 1)
+    );
 }
 
 #[test]
@@ -719,7 +722,7 @@ fn volumes_snapshots_and_clones_are_recovered_from_the_drives_alone() {
     assert_eq!(world.snapshot_names(volume), [format!("found-{branch}-g1")]);
     let MetaResponse::Attached(a) = attach(&mut world, c, 1, None) else { panic!("attached") };
     assert_eq!(
-        a.parents.iter().map(|l| (l.branch, l.generation)).collect::<Vec<_>>(),
+        a.views.parents.iter().map(|l| (l.branch, l.generation)).collect::<Vec<_>>(),
         [(branch, Generation(1))]
     );
     assert_eq!((a.settings.copies, a.settings.min_in_sync), (3, 2));
@@ -822,6 +825,31 @@ fn a_clone_reported_first_waits_for_its_parent() {
                 .expect("an operator knows that it was flattened");
         }
         assert_eq!(world.state.branches()[&c].parent_linked, tied);
+    }
+}
+
+#[test]
+fn a_flatten_that_the_drives_recorded_is_not_undone() {
+    let (mut world, volume, branch) = World::with_volume(3, 48 * MIB);
+    world.snapshot(volume, "s").unwrap();
+    let c = clone(&mut world, branch, [1, 2, 3]);
+    let truth = world.state.clone();
+    for from_drives in [false, true] {
+        if from_drives {
+            install_state(&mut world, MetaState::from_drives(ClusterId(77), "c", "t", RESTORE_MS));
+            (1..=3).for_each(|n| rejoin(&mut world, n));
+        } else {
+            restore_current(&mut world);
+        }
+        for n in 1..=3 {
+            let mut found = inventory_of(&truth, drive_of(n));
+            found.retain(|found| found.branch == c || !from_drives);
+            let relink = (n == 2).then_some(proto::Relink { from: Generation::FIRST, parent: None });
+            found.iter_mut().filter(|found| found.branch == c).for_each(|found| found.relink = relink);
+            report_inventory(&mut world, n, found);
+        }
+        let row = &world.state.branches()[&c];
+        assert!(row.parent.is_some() && !row.parent_linked && !world.state.is_frozen(c), "{row:?}");
     }
 }
 

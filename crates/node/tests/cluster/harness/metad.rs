@@ -169,6 +169,15 @@ impl Metad {
         self.state.volume_named(name).unwrap().1.branch
     }
 
+    /// Rolls the volume of `branch` back to a snapshot, with replicas on nodes 1 to 3. Returns the new branch.
+    pub fn roll_back(&mut self, current_branch: BranchId, snapshot: &str) -> BranchId {
+        let volume = self.volume(current_branch);
+        let ((branch, generation), row) = self.state.snapshot_named(volume, snapshot).unwrap();
+        let plan = plan(row.size, &[1, 2, 3]);
+        self.apply(Op::Rollback { volume, current_branch, branch, generation, plan, safety: None });
+        self.state.volumes()[&volume].branch
+    }
+
     pub fn rename(&mut self, branch: BranchId, from: &str, to: &str) {
         self.apply(Op::VolumeRename { volume: self.volume(branch), from: from.into(), to: to.into() });
     }
@@ -219,7 +228,7 @@ impl Metad {
     }
 
     pub fn delete_snapshot(&mut self, branch: BranchId, name: &str) {
-        let ((_, generation), _) = self.state.snapshot_named(self.volume(branch), name).unwrap();
+        let ((branch, generation), _) = self.state.snapshot_named(self.volume(branch), name).unwrap();
         self.apply(Op::SnapshotDelete { branch, generation, name: name.into() });
     }
 

@@ -99,6 +99,7 @@ fn info() -> impl Strategy<Value = BranchInfo> {
             label: crate::VolumeLabel { name, in_trash: branch % 2 == 0, as_of: crate::CommitIndex(branch) },
             geometry: Geometry { size: 1 << 30, chunk_shift: 28 },
             parent: parent.map(|(b, g)| (BranchId(b), Generation(g))),
+            relink: parent.map(|(_, g)| crate::Relink { from: Generation(g), parent: None }),
             generation: Generation(3),
         },
     )
@@ -139,6 +140,7 @@ fn request_of() -> impl Strategy<Value = Request> {
         generation: Generation(g),
         range,
         zero,
+        optional: zero && g % 2 == 0,
     });
     prop_oneof![
         (write_record(), any::<bool>()).prop_map(|((record, payload), has_credit)| Request::Write {
@@ -171,8 +173,9 @@ fn request_of() -> impl Strategy<Value = Request> {
             Request::Digest { views, include_head, source_process }
         }),
         (view_after(), range()).prop_map(|((view, after), range)| Request::Changes { view, after, range }),
-        (generations(), any::<bool>(), any::<u32>())
-            .prop_map(|(views, include_head, blocks)| Request::FindAbsent { views, include_head, blocks }),
+        (generations(), any::<bool>(), range()).prop_map(|(views, include_head, range)| {
+            Request::FindAbsent { views, include_head, ranges: vec![range] }
+        }),
         Just(Request::Usage),
         (write_record(), version()).prop_map(|((record, payload), expected_version)| Request::Repair {
             record,
@@ -537,12 +540,14 @@ fn invalid_ranges_and_geometries_are_rejected() {
         label: crate::VolumeLabel::default(),
         geometry: Geometry { size: 1 << 30, chunk_shift: 99 },
         parent: None,
+        relink: None,
         generation: Generation(1),
     };
     let manifest =
         |view, after, first_extent| Request::Manifest { view, after, first_extent, source_process: None };
     let changes = |view, range| Request::Changes { view, after: Generation(5), range };
-    let probe = Some(SpaceProbe { generation: Generation(1), range: overflowing, zero: false });
+    let probe =
+        Some(SpaceProbe { generation: Generation(1), range: overflowing, zero: false, optional: false });
     let requests = [
         (read, Kind::Read),
         (Request::Map { view: View::Head, range: BlockRange::new(1, 0) }, Kind::Map),

@@ -63,7 +63,7 @@ impl Metad {
             kind: SessionKind::Guest,
             geometry: Geometry { size, chunk_shift: 24 },
             views: proto::BranchViews::without_snapshots(Generation::FIRST),
-            parents: vec![],
+
             origin: None,
             job: None,
             settings: SessionSettings {
@@ -113,6 +113,10 @@ impl Metad {
     /// Accepts the loss of unflushed writes, as an operator would.
     pub fn accept_loss(&mut self) {
         self.attached.loss_accepted = true;
+    }
+
+    pub fn is_linked(&self) -> bool {
+        !self.views().parents.is_empty()
     }
 
     pub fn views(&self) -> &BranchViews {
@@ -244,8 +248,8 @@ impl Metad {
             }
             MetaRequest::Flattened { epoch, job, .. } => {
                 if *epoch == self.epoch && self.attached.job.is_some_and(|o| o.job == *job) {
-                    self.changed().linked_to_parent = false;
-                    (self.attached.parents, self.attached.job) = (vec![], None);
+                    self.changed().parents.clear();
+                    self.attached.job = None;
                 }
                 MetaResponse::Views { epoch: self.epoch, views: self.views().clone() }
             }

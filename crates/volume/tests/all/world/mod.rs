@@ -170,9 +170,9 @@ impl World {
 
     /// Turns the branch into a clone with these ancestors. Call this before attaching a session.
     pub fn set_ancestors(&mut self, ancestors: ancestors::Ancestors) {
-        self.metad.attached.parents = ancestors.levels.clone();
+        self.metad.attached.views.parents = ancestors.levels.clone();
         self.metad.attached.origin = ancestors.levels.first().map(|l| (l.branch, l.generation));
-        self.metad.attached.views.linked_to_parent = true;
+
         self.history.inherited = ancestors.values();
         self.ancestors = Some(ancestors);
     }
@@ -555,10 +555,10 @@ impl World {
                     ancestors.chunks(*branch, chunks, *epoch)
                 }
                 _ => {
-                    let was_linked = self.metad.views().linked_to_parent;
+                    let was_linked = self.metad.is_linked();
                     let size = self.metad.attached.geometry.size;
                     let response = self.metad.apply(self.hosts[host_id].epoch, &request);
-                    if was_linked && !self.metad.views().linked_to_parent {
+                    if was_linked && !self.metad.is_linked() {
                         self.check_flattened();
                     }
                     if self.metad.attached.geometry.size < size {
@@ -574,12 +574,15 @@ impl World {
     }
 
     /// Asserts that a flattened clone no longer needs its parent: every in-sync replica has flushed every
-    /// block of every view.
+    /// block of every view for which a parent has data.
     fn check_flattened(&self) {
         let views = self.metad.views();
         let all: Vec<View> = views.retained.iter().map(View::At).chain([View::Head]).collect();
         for (chunk, disk) in self.in_sync_replicas() {
-            for (b, v) in (0..4096).flat_map(|b| all.iter().map(move |v| (b, *v))) {
+            let ancestors = self.ancestors.as_ref().expect("only a clone is flattened");
+            let inherited =
+                (0..4096).filter(|b| ancestors.visible_value(chunk, *b).is_some_and(|value| value != 0));
+            for (b, v) in inherited.flat_map(|b| all.iter().map(move |v| (b, *v))) {
                 assert!(
                     disk.is_stable(chunk, b, v),
                     "block {b} is absent in {v:?} on {:?}, but the clone was detached",

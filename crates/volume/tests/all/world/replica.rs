@@ -382,10 +382,14 @@ impl Drive {
             Request::FindAbsent { views, .. } if views.iter().any(|g| self.withdrawn.contains(&g)) => {
                 refused(Refusal::UnknownView, Version::ZERO)
             }
-            Request::FindAbsent { views, include_head, blocks } => {
+            Request::FindAbsent { views, include_head, ranges } => {
                 let mut all = views.iter().map(View::At).chain(include_head.then_some(View::Head));
-                let any =
-                    all.any(|v| (0..blocks.min(4096)).any(|b| self.visible(scope.chunk.0, b, v).is_none()));
+                let any = all.any(|v| {
+                    ranges
+                        .iter()
+                        .flat_map(|r| r.first..r.end())
+                        .any(|b| self.visible(scope.chunk.0, b, v).is_none())
+                });
                 vec![frame(Reply::Absence { any })]
             }
             Request::Verify { first_extent, extents, .. } => {

@@ -11,3 +11,4 @@ mod space;
 mod streams;
 mod trash;
 mod virtual_machine;
+mod zeroes;

@@ -1,4 +1,4 @@
-//! Background jobs: their lifecycle, and the flatten job. The other kinds are in `shrink.rs` and `moves.rs`.
+//! Background jobs: their lifecycle, and the flatten job. The other kinds have a module each.
 //!
 //! A job's row records only that the job was requested and how it ended. Progress is known to the session
 //! that does the work and is not persisted.
@@ -6,8 +6,9 @@
 //! # Invariants
 //!
 //! - A branch has at most one running job.
-//! - The branch of a running flatten job has a parent link, and a volume points at it.
+//! - The branch of a running flatten or consolidation has a parent link, and a volume points at it.
 
+mod consolidate;
 mod moves;
 pub(super) mod shrink;
 
@@ -31,6 +32,7 @@ impl MetaState {
     pub(crate) fn dispatch_job(&mut self, at: u64, op: &Op) -> Response {
         match op {
             Op::Flatten { volume, branch } => Response::Admin(self.apply_flatten(at, *volume, *branch)),
+            Op::Consolidate { branch } => Response::Internal(self.apply_consolidate(at, *branch)),
             Op::JobCancel { job } => Response::Admin(self.apply_job_cancel(at, *job)),
             Op::DetachParent { branch, epoch, job } => {
                 Response::Node(self.apply_detach_parent(at, *branch, *epoch, *job))
@@ -50,7 +52,8 @@ impl MetaState {
         }
     }
 
-    /// Starts flattening a clone. If that job is already running, its ID is returned.
+    /// Starts flattening a clone, in place of any consolidation. If that job is already running, its ID is
+    /// returned.
     pub(crate) fn apply_flatten(&mut self, at: u64, volume: VolumeId, branch: BranchId) -> Decision {
         let row = self.live_volume(volume)?;
         let name = row.name.clone();
@@ -58,6 +61,9 @@ impl MetaState {
             return Err(AdminRefusal::Changed { name });
         }
         self.check_not_frozen(branch)?;
+        if self.is_consolidating(branch) {
+            self.end_job(at, branch, JobState::Aborted);
+        }
         if let Some(job) = self.index.jobs.get(&branch) {
             let same = self.jobs[job].kind == JobKind::Flatten;
             return if same {
@@ -101,7 +107,7 @@ impl MetaState {
             JobKind::DrainNode { node } => return self.apply_node_drain(at, node, false),
             JobKind::DrainDrive { drive } => return self.apply_drive_retire(at, drive, false),
             JobKind::Balance => self.end_move(at, JobKind::Balance, JobState::Cancelled),
-            JobKind::Flatten | JobKind::Shrink { .. } => {
+            JobKind::Flatten | JobKind::Consolidate { .. } | JobKind::Shrink { .. } => {
                 let branch = row.branch;
                 self.end_job(at, branch, JobState::Cancelled);
             }
@@ -109,7 +115,7 @@ impl MetaState {
         Ok(AdminResponse::Done)
     }
 
-    /// Completes a flatten job, after the session has verified that nothing is read from the parent any more.
+    /// Completes a flatten or consolidation, after the session has verified that the parent is not needed.
     /// The response is the branch's current views, whether or not the report was accepted.
     pub(crate) fn apply_detach_parent(
         &mut self,
@@ -121,14 +127,15 @@ impl MetaState {
         let Some(row) = self.branches.get(&branch) else { return self.current_views(branch) };
         let current = row.epoch == epoch && row.session.is_some();
         let wanted = self.index.jobs.get(&branch) == Some(&job);
-        if let Some(level) = row.parent_link().filter(|_| current && wanted) {
-            self.branches.get_mut(&branch).expect("looked up above").parent_linked = false;
-            self.views_changed(branch);
-            let parent = self.release(level, branch);
-            self.erase_if_unreferenced(parent);
-            self.end_job(at, branch, JobState::Done);
+        if current && wanted && row.parent_linked && !self.has_obsolete_consolidation(branch) {
             let name = self.branch_name(branch);
-            self.log_event(at, EventKind::Flattened { name });
+            let (onto, event) = match self.jobs[&job].kind {
+                JobKind::Consolidate { onto } => (onto, EventKind::Consolidated { name }),
+                _ => (None, EventKind::Flattened { name }),
+            };
+            self.relink(branch, onto);
+            self.end_job(at, branch, JobState::Done);
+            self.log_event(at, event);
         }
         self.current_views(branch)
     }

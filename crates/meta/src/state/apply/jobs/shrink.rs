@@ -151,6 +151,7 @@ impl MetaState {
         let job = self.running_job(branch)?;
         let work = match self.jobs[&job].kind {
             JobKind::Flatten => JobWork::Flatten,
+            JobKind::Consolidate { onto } => JobWork::Consolidate { onto },
             JobKind::Shrink { from, to, discard } => JobWork::Shrink { from, to, discard },
             JobKind::DrainNode { .. } | JobKind::DrainDrive { .. } | JobKind::Balance => return None,
         };
@@ -174,7 +175,7 @@ impl MetaState {
     pub(crate) fn job_preconditions_hold(&self, branch: BranchId, kind: JobKind) -> bool {
         let Some(row) = self.branches.get(&branch).filter(|_| self.is_named(branch)) else { return false };
         match kind {
-            JobKind::Flatten => row.parent_link().is_some(),
+            JobKind::Flatten | JobKind::Consolidate { .. } => row.parent_link().is_some(),
             JobKind::Shrink { from, to, .. } => {
                 let still = row.geometry.size == from && to < from && row.phase == Phase::Ready;
                 still && row.parent_link().is_none() && row.guest().is_none() && row.sealing.is_none()
