@@ -8,6 +8,7 @@
 //!
 //! - The **shard** thread runs the data path. It owns the state machine and one io_uring ([`ring`]), through
 //!   which it drives the NBD clients ([`export`]), the connections to other nodes ([`net`]) and the drives.
+//!   It recognizes clients that reconnect by their records ([`clients`]).
 //! - The **control** thread ([`control`]) runs a tokio runtime for everything that may be slow: requests to
 //!   metad, the admin API, metrics, name resolution and signals.
 //! - Short-lived threads find, open and lock drives ([`device`]) and then hand them to the shard.
@@ -19,6 +20,7 @@
 //! `blockd-format`, `blockd-inspect` and `blockd-salvage`. Unsafe code is confined to [`ring`] and [`sys`].
 #![warn(missing_docs)]
 
+pub mod clients;
 pub mod config;
 pub mod control;
 pub mod device;

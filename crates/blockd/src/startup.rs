@@ -100,6 +100,7 @@ pub fn run<C: StateMachine>(
     };
     shard.configure_exports(&name, Limits { connections: config.nbd_clients, ..Limits::default() });
     shard.configure_drives(config.device_settings());
+    shard.restore_clients(state.clients()?);
     shard.listen(data.listener.into(), ConnectionKind::Peer);
     shard.listen(listeners.nbd.into(), ConnectionKind::Guest { tcp: false });
     if let Some(port) = listeners.nbd_port {

@@ -1,8 +1,9 @@
-//! The node's state directory: its lock, process counter, identity and drive lists.
+//! The node's state directory: its lock, process counter, identity, drive lists and client records.
 //!
 //! The lock ensures that only one process acts as this node at a time. Every file is replaced atomically and
 //! durably: write a temporary file, fsync it, rename it, and fsync the directory.
 
+use crate::clients::{self, Clients};
 use crate::config::{format_cluster, parse_cluster};
 use daemon::files;
 use hex::FromHex;
@@ -194,6 +195,17 @@ impl StateDir {
     pub fn set_identity(&self, identity: &Identity) -> Result<(), StateError> {
         let file = IdentityFile { cluster: format_cluster(identity.cluster), node: identity.node.0 };
         self.write("node.toml", &toml::to_string(&file).expect("the identity is representable in TOML"))
+    }
+
+    /// Returns the records of the clients that earlier processes have served.
+    ///
+    /// # Errors
+    /// Fails if the records or the kernel's boot id cannot be read.
+    pub fn clients(&self) -> Result<Clients, StateError> {
+        let path = self.path.join(clients::FILE);
+        let boot = boot_id().map_err(|source| StateError::Io { path: path.clone(), source })?;
+        Clients::load(&self.read(clients::FILE)?.unwrap_or_default(), boot)
+            .map_err(|error| StateError::Damaged { path, detail: error.to_string() })
     }
 
     /// Records that a drive has failed and may have lost unflushed writes. `drive` is its id.

@@ -8,6 +8,7 @@ use proto::Time;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 
 /// Returns the time on `CLOCK_BOOTTIME`. That clock keeps running during suspend, so a suspend cannot extend
 /// a lease.
@@ -67,6 +68,34 @@ fn set(fd: &impl AsFd, level: libc::c_int, option: libc::c_int, value: libc::c_i
     let r =
         unsafe { libc::setsockopt(fd.as_fd().as_raw_fd(), level, option, (&raw const value).cast(), len) };
     if r == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Reads a socket-level option.
+///
+/// # Safety
+/// Every bit pattern must be a valid `T`.
+unsafe fn socket_option<T>(fd: &impl AsFd, option: libc::c_int, mut value: T) -> io::Result<T> {
+    let mut len = libc::socklen_t::try_from(size_of::<T>()).expect("a small constant");
+    let fd = fd.as_fd().as_raw_fd();
+    // SAFETY: `value` is valid for writes of `len` bytes, and the borrow keeps the descriptor open.
+    let r = unsafe { libc::getsockopt(fd, libc::SOL_SOCKET, option, (&raw mut value).cast(), &raw mut len) };
+    if r == 0 { Ok(value) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Returns the process id and user id of the peer of a Unix socket. The process id is 0 if the peer is outside this
+/// process's pid namespace.
+pub fn peer_credentials(socket: &impl AsFd) -> io::Result<(u32, u32)> {
+    // SAFETY: `ucred` consists of integers.
+    let peer = unsafe { socket_option(socket, libc::SO_PEERCRED, libc::ucred { pid: 0, uid: 0, gid: 0 }) }?;
+    Ok((peer.pid.cast_unsigned(), peer.uid))
+}
+
+/// Returns the inode number of a pidfd for the peer of a Unix socket. This needs Linux 6.5.
+pub fn peer_pidfd_inode(socket: &impl AsFd) -> io::Result<u64> {
+    // SAFETY: the value is an integer.
+    let fd: libc::c_int = unsafe { socket_option(socket, libc::SO_PEERPIDFD, -1) }?;
+    // SAFETY: the kernel has just created the descriptor, and it has no other owner.
+    Ok(unsafe { File::from_raw_fd(fd) }.metadata()?.ino())
 }
 
 /// Returns the size of a block device in bytes.

@@ -3,6 +3,8 @@
 use crate::status::describe_refusal;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{BranchId, ClusterId, DriveId, ExportId, Geometry, MountId, NodeId, ProcessNumber, Ticket};
+use proto::{Epoch, Generation};
+use serde::{Deserialize, Serialize};
 use store::event::Failure;
 use store::{IoId, IoOp, IoResult};
 use volume::{GuestError, GuestReply, GuestRequest};
@@ -97,6 +99,17 @@ pub enum Event {
         /// The name of a volume, or `volume@snapshot`.
         volume: String,
     },
+    /// Like [`Event::OpenExport`], for a client that has used the volume before and may have cached its data.
+    ///
+    /// [`Effect::ExportBroken`] follows instead of [`Effect::ExportOpened`] if the volume has changed since `from`.
+    ResumeExport {
+        /// An id chosen by the I/O layer that is not in use.
+        export: ExportId,
+        /// The name under which the client opened the volume or snapshot.
+        volume: String,
+        /// The latest point that was reported for the client's previous export.
+        from: ResumePoint,
+    },
     /// The last client of an export has disconnected.
     ///
     /// If no other export uses the volume, its session closes after [`IDLE_CLOSE_DELAY`](proto::limits::IDLE_CLOSE_DELAY)
@@ -134,6 +147,31 @@ pub struct ExportInfo {
     pub geometry: Geometry,
     /// True for a snapshot.
     pub read_only: bool,
+    /// The point from which the client may continue if it loses its connection.
+    pub point: ResumePoint,
+}
+
+/// The state of a volume or snapshot that a client has seen. The I/O layer stores it durably for each client, and
+/// passes it to [`Event::ResumeExport`] when that client connects again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ResumePoint {
+    /// The client may continue unless the branch has changed behind it after this session.
+    Volume {
+        /// The volume's branch.
+        branch: BranchId,
+        /// The epoch of the session.
+        epoch: Epoch,
+    },
+    /// The client may continue if the snapshot's name still denotes this view.
+    Snapshot {
+        /// The branch that stores the snapshot.
+        branch: BranchId,
+        /// The snapshot's generation.
+        generation: Generation,
+    },
+    /// The client's export was broken, so the client may never continue.
+    Fenced,
 }
 
 /// The reason why an export could not be opened.
@@ -255,6 +293,14 @@ pub enum Effect {
         export: ExportId,
         /// The new size.
         geometry: Geometry,
+    },
+    /// An open export continues in a new session. A client that resumes from an older point may be refused
+    /// needlessly, but is never admitted wrongly, so I/O need not wait until this one is stored.
+    ExportContinued {
+        /// The export.
+        export: ExportId,
+        /// The new point.
+        point: ResumePoint,
     },
     /// Disconnects an export's clients once their pending requests have completed, so that they reconnect and learn
     /// the volume's new size.

@@ -45,7 +45,7 @@ mod status;
 mod token;
 
 pub use bugs::Bugs;
-pub use event::{Effect, Event, ExportError, ExportInfo, LinkId, NodeParams};
+pub use event::{Effect, Event, ExportError, ExportInfo, LinkId, NodeParams, ResumePoint};
 pub use node::Node;
 pub use status::{
     CorruptionCounters, DriveState, DriveView, JournalUsage, LeaseStatus, LinkStatus, PendingAttachment,

@@ -149,7 +149,7 @@ pub fn describe_refusal(refusal: &MetaRefusal) -> String {
         }
         // No node has id 0. It means that the data changed for a reason other than a guest on another node.
         MetaRefusal::Superseded { node: NodeId(0), .. } => {
-            "since the volume was last attached here, it was shrunk or lost unflushed writes in a power failure".into()
+            "since the volume was last attached here, it was shrunk or has lost writes".into()
         }
         MetaRefusal::Superseded { .. } => {
             "a guest on another node has used the volume since it was last attached here".into()

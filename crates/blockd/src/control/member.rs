@@ -289,6 +289,7 @@ impl Member {
                 }
                 self.shard.send(ToShard::Resolved { link, address: found.ok().flatten() });
             }
+            ToControl::SaveClients { text } => self.save_clients(text).await,
             ToControl::Failed { drive } => {
                 if let Err(error) =
                     self.update_state_dir(move |state| state.set_failed(&drive.to_string())).await
@@ -311,6 +312,14 @@ impl Member {
                 }
             }
         }
+    }
+
+    async fn save_clients(&self, text: String) {
+        let result = self.update_state_dir(move |state| state.write(crate::clients::FILE, &text)).await;
+        if let Err(error) = &result {
+            tracing::error!(%error, "cannot record the clients in state_dir; new clients are refused");
+        }
+        self.shard.send(ToShard::ClientsSaved(result.map_err(|error| error.to_string())));
     }
 
     /// Updates the state directory on a blocking thread, because the update waits for fsync.

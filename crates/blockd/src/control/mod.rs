@@ -82,6 +82,11 @@ pub enum ToControl {
         /// The peer's `host:port`.
         address: String,
     },
+    /// Store the clients' records durably and respond with [`ToShard::ClientsSaved`].
+    SaveClients {
+        /// The new content of the file.
+        text: String,
+    },
     /// Record that a drive has failed, so that its next mount assumes that unflushed writes were lost.
     Failed {
         /// The failed drive.
@@ -136,6 +141,8 @@ pub enum ToShard {
         /// The address, or `None` if the name could not be resolved.
         address: Option<SocketAddr>,
     },
+    /// The response to [`ToControl::SaveClients`]. An error names the file and the cause.
+    ClientsSaved(Result<(), String>),
     /// Mount a drive.
     Drive {
         /// The device, already opened and locked.

@@ -139,7 +139,7 @@ impl Exports {
         match &self.exports.get(&export)?.phase {
             Phase::Open(info) => Some((info.branch, info.read_only)),
             // The request will fail without a lookup.
-            Phase::Opening | Phase::Broken => None,
+            Phase::Opening(_) | Phase::Broken => None,
         }
     }
 

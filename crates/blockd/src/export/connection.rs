@@ -3,6 +3,7 @@
 //! The connection receives only while the protocol machine accepts input, which gives the client backpressure
 //! through the socket.
 
+use crate::clients::ClientId;
 use crate::net::Stream;
 use crate::ring::{Fd, Outgoing, Ring};
 use crate::shard::Tag;
@@ -16,6 +17,7 @@ const SEND_MAX: usize = 4 << 20;
 
 pub(super) struct Connection {
     pub server: Server,
+    pub client: ClientId,
     stream: Stream,
     /// Input that the protocol machine has not consumed: the buffer, and the start and end offsets in it.
     input: Option<(Vec<u8>, usize, usize)>,
@@ -38,9 +40,10 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub fn new(fd: Fd) -> Connection {
+    pub fn new(fd: Fd, client: ClientId) -> Connection {
         Connection {
             server: Server::new(),
+            client,
             stream: Stream::new(fd),
             input: None,
             export: None,
@@ -86,6 +89,13 @@ impl Connection {
             self.hang_up_polled = true;
             ring.hang_up(self.fd(), tag);
         }
+    }
+
+    /// Returns true if a hang-up must wait for the receive in flight, which may deliver the client's disconnect
+    /// request. The next receive or poll then detects the hang-up again.
+    pub fn defer_hang_up(&mut self) -> bool {
+        self.hang_up_polled = false;
+        self.stream.is_receiving()
     }
 
     /// Moves output from the protocol machine to the socket's queue, unless a send is in flight. This frees

@@ -8,6 +8,7 @@
 //!
 //! - Every connection has its own export, even if several open the same volume. The state machine therefore
 //!   learns of each disconnect and can drop that client's queued requests.
+//! - A client's handshake completes only once its record in [`Clients`] is durable.
 //! - A connection's memory is bounded by the credit of its protocol machine, and [`Limits`] bounds the total.
 //!   A client that hangs, sends garbage or disconnects does not affect the others.
 
@@ -16,6 +17,7 @@ mod connection;
 mod convert;
 pub mod latency;
 
+use crate::clients::{ClientId, Clients, Disk, Key};
 use crate::control::{ChangeBases, ExportStatus, ToControl, VolumeQuery};
 use crate::net::SocketOp;
 use crate::ring::{Errno, Outgoing, Ring};
@@ -24,7 +26,7 @@ use budget::Budget;
 use connection::Connection;
 use latency::{Kind, Latencies, Timer};
 use nbd::{Query, RefusalKind, Refused, RequestId};
-use node::{Event, ExportError, ExportInfo};
+use node::{Event, ExportError, ExportInfo, ResumePoint};
 use proto::control::MetaResponse;
 use proto::{ExportId, Generation, Geometry, Map, Span, Ticket, Time};
 use slab::Slab;
@@ -38,7 +40,8 @@ pub struct ConnId(pub u64);
 
 /// Lifecycle state of an export.
 enum Phase {
-    Opening,
+    /// Holds the disk that the client knows, if it is resuming.
+    Opening(Option<Disk>),
     Open(Box<ExportInfo>),
     /// The export has failed permanently. Every request gets an error until the client disconnects.
     Broken,
@@ -46,7 +49,7 @@ enum Phase {
 
 /// A volume or snapshot that one client has opened or is opening.
 struct Export {
-    volume: String,
+    key: Key,
     phase: Phase,
     /// `None` if the client disconnected during the open. The export is then closed as soon as the open
     /// completes.
@@ -127,6 +130,10 @@ pub struct Exports {
     pub rejected: u64,
     /// Latency histograms of completed requests.
     pub latencies: Latencies,
+    /// The records by which clients are recognized when they reconnect.
+    pub records: Clients,
+    /// Exports whose handshake waits until the client's record is durable.
+    unrecorded: Vec<ExportId>,
     connections: Map<ConnId, Connection>,
     exports: Map<ExportId, Export>,
     /// Requests in flight. The slab key is the request's ticket.
@@ -169,6 +176,7 @@ impl Exports {
             self.handshakes.pop_front();
         }
         self.expire_reconnects();
+        self.records.maintain(now);
         self.start_deferred_lookups();
     }
 
@@ -181,6 +189,7 @@ impl Exports {
             .front()
             .map_or(Time::NEVER, |(deadline, _)| *deadline)
             .min(reconnecting)
+            .min(self.records.next_wake())
             .min(self.deferred_wake())
     }
 
@@ -195,7 +204,8 @@ impl Exports {
             conn.server.pause(false);
             conn.resume = true;
             let in_flight = conn.server.in_flight();
-            let volume = conn.export.and_then(|x| self.exports.get(&x)).map(|entry| entry.volume.as_str());
+            let volume =
+                conn.export.and_then(|x| self.exports.get(&x)).map(|entry| entry.key.volume.as_str());
             tracing::warn!(
                 volume,
                 in_flight,
@@ -244,13 +254,22 @@ impl Exports {
     }
 
     /// Takes over a newly accepted connection, or closes it if a limit is reached.
-    pub fn accept(&mut self, ring: &mut Ring<Tag>, socket: OwnedFd) {
+    pub fn accept(&mut self, ring: &mut Ring<Tag>, socket: OwnedFd, tcp: bool) {
         if let Some(reason) = self.rejection_reason(&socket) {
             return self.log_rejection(reason);
         }
+        let client = if tcp {
+            ClientId::of_tcp_peer(&socket)
+        } else {
+            ClientId::of_unix_peer(&socket, self.records.boot())
+        };
+        let client = match client {
+            Ok(client) => client,
+            Err(error) => return self.log_rejection(&format!("it cannot be identified: {error}")),
+        };
         let id = ConnId(self.next_connection);
         self.next_connection += 1;
-        let mut conn = Connection::new(ring.add(socket));
+        let mut conn = Connection::new(ring.add(socket), client);
         if self.draining {
             conn.server.drain();
         }
@@ -272,9 +291,11 @@ impl Exports {
         }
     }
 
-    /// Handles a hang-up that was detected while no receive was in flight.
+    /// Handles a hang-up that a poll has detected.
     pub fn hung_up(&mut self, ring: &mut Ring<Tag>, id: ConnId) {
-        self.drop_connection(ring, id);
+        if !self.connections.get_mut(&id).is_some_and(Connection::defer_hang_up) {
+            self.drop_connection(ring, id);
+        }
     }
 
     /// Handles a completed send. An error closes the connection.
@@ -362,7 +383,7 @@ impl Exports {
     /// without metad. Snapshots always need metad, because the name may now refer to a different snapshot.
     fn describe_export(&mut self, id: ConnId, name: String) {
         let open = |entry: &Export| match &entry.phase {
-            Phase::Open(info) if entry.volume == name && !info.read_only => Some(convert::export(info)),
+            Phase::Open(info) if entry.key.volume == name && !info.read_only => Some(convert::export(info)),
             _ => None,
         };
         if let Some(export) = self.exports.values().find_map(open) {
@@ -424,8 +445,13 @@ impl Exports {
         let export = ExportId(self.next_export);
         self.next_export += 1;
         conn.export = Some(export);
-        self.exports.insert(export, Export { volume: name.clone(), phase: Phase::Opening, client: Some(id) });
-        self.events.push_back(Event::OpenExport { export, volume: name });
+        let key = Key { client: conn.client.clone(), volume: name.clone() };
+        let known = self.records.get(&key);
+        self.exports.insert(export, Export { key, phase: Phase::Opening(known), client: Some(id) });
+        self.events.push_back(match known {
+            Some(disk) => Event::ResumeExport { export, volume: name, from: disk.point },
+            None => Event::OpenExport { export, volume: name },
+        });
     }
 
     /// Replies to `NBD_OPT_GO` or `NBD_OPT_INFO`.
@@ -440,23 +466,68 @@ impl Exports {
         }
     }
 
-    /// Completes the client's handshake after the state machine has opened its export.
+    /// Continues the client's handshake after the state machine has opened its export.
     pub fn opened(&mut self, export: ExportId, info: ExportInfo) {
+        let disk = Disk { point: info.point, size: info.geometry.size, read_only: info.read_only };
+        self.record_client(export, Phase::Open(Box::new(info)), disk);
+    }
+
+    /// Ends the opening phase of an export. The handshake completes once the client's record is durable.
+    fn record_client(&mut self, export: ExportId, phase: Phase, disk: Disk) {
         let Some(entry) = self.exports.get_mut(&export) else { return };
-        let described = convert::export(&info);
-        entry.phase = Phase::Open(Box::new(info));
-        match entry.client {
-            Some(id) => self.reply_export(id, Ok(described)),
-            None => self.close(export),
+        if entry.client.is_none() {
+            return self.close(export, false);
+        }
+        entry.phase = phase;
+        self.records.connect(&entry.key, disk);
+        self.complete_handshake(export);
+    }
+
+    fn complete_handshake(&mut self, export: ExportId) {
+        let Some(Export { key, phase, client: Some(id) }) = self.exports.get(&export) else { return };
+        let described = match (phase, self.records.get(key).filter(|_| self.records.is_durable(key))) {
+            (_, None) => return self.unrecorded.push(export),
+            (Phase::Open(info), _) => convert::export(info),
+            (_, Some(Disk { size, read_only, .. })) => {
+                nbd::Export { size, read_only, description: String::new() }
+            }
+        };
+        self.reply_export(*id, Ok(described));
+    }
+
+    /// Handles the response to [`ToControl::SaveClients`]. After an error, the clients that are not recorded are
+    /// refused, because the next process would take them for new guests.
+    pub fn records_saved(&mut self, result: &Result<(), String>) {
+        self.records.finish_save(self.now, result.is_ok());
+        for export in std::mem::take(&mut self.unrecorded) {
+            match (result, self.exports.get(&export)) {
+                (Err(error), Some(Export { key, client: Some(id), .. })) => {
+                    let message = format!(
+                        "cannot open volume \"{}\" on node {}: cannot record the client in {error}. Make sure that \
+                         blockd's state directory is writable and has free space",
+                        key.volume, self.node
+                    );
+                    self.reply_export(*id, Err(refuse(RefusalKind::Policy, message)));
+                    self.close(export, false);
+                }
+                _ => self.complete_handshake(export),
+            }
+        }
+    }
+
+    /// Records that an open export continues in a new session.
+    pub fn continued(&mut self, export: ExportId, point: ResumePoint) {
+        if let Some(entry) = self.exports.get(&export) {
+            self.records.advance(&entry.key, point);
         }
     }
 
     /// Tells the client that the state machine refused to open its export.
     pub fn refused(&mut self, export: ExportId, error: &ExportError) {
         let Some(entry) = self.exports.remove(&export) else { return };
-        tracing::info!(volume = entry.volume, %error, "export refused");
+        tracing::info!(volume = entry.key.volume, %error, "export refused");
         if let Some(id) = entry.client {
-            self.reply_export(id, Err(convert::refused(&self.node, &entry.volume, error)));
+            self.reply_export(id, Err(convert::refused(&self.node, &entry.key.volume, error)));
         }
     }
 
@@ -473,8 +544,8 @@ impl Exports {
 
     /// Disconnects the client of an export whose session has ended permanently.
     pub fn closed(&mut self, ring: &mut Ring<Tag>, export: ExportId) {
-        let Some(entry) = self.exports.remove(&export) else { return };
-        tracing::warn!(volume = entry.volume, "export closed: another session has taken over the volume");
+        let Some(entry) = self.remove_export(export, false) else { return };
+        tracing::warn!(volume = entry.key.volume, "export closed: another session has taken over the volume");
         if let Some(id) = entry.client {
             self.drop_connection(ring, id);
         }
@@ -484,11 +555,20 @@ impl Exports {
     pub fn broken(&mut self, export: ExportId) {
         let Some(entry) = self.exports.get_mut(&export) else { return };
         tracing::error!(
-            volume = entry.volume,
+            volume = entry.key.volume,
+            client = ?entry.key.client,
             "export failed: the volume's contents may differ from what the client expects; its requests \
-             fail until it disconnects"
+             fail until it closes the volume or exits"
         );
-        entry.phase = Phase::Broken;
+        self.records.advance(&entry.key, ResumePoint::Fenced);
+        match entry.phase {
+            // A refused client would keep reconnecting, and could never close the volume.
+            Phase::Opening(Some(disk)) => {
+                self.record_client(export, Phase::Broken, Disk { point: ResumePoint::Fenced, ..disk });
+            }
+            Phase::Opening(None) => unreachable!("a new client has seen no data that could be outdated"),
+            Phase::Open(_) | Phase::Broken => entry.phase = Phase::Broken,
+        }
     }
 
     /// Queues the reply to a completed guest request and records its latency.
@@ -564,6 +644,7 @@ impl Exports {
             progressed |= self.pump(ring, id);
         }
         self.unblocked = unblocked;
+        self.to_control.extend(self.records.begin_save().map(|text| ToControl::SaveClients { text }));
         progressed
     }
 
@@ -573,14 +654,23 @@ impl Exports {
         ring.close(conn.fd());
         let Some(export) = conn.export else { return };
         match self.exports.get_mut(&export) {
-            Some(entry) if matches!(entry.phase, Phase::Opening) => entry.client = None,
-            Some(_) => self.close(export),
+            Some(entry) if matches!(entry.phase, Phase::Opening(_)) => entry.client = None,
+            Some(_) => self.close(export, conn.server.received_disconnect()),
             None => {}
         }
     }
 
-    fn close(&mut self, export: ExportId) {
-        self.exports.remove(&export);
+    /// Removes an export. `deliberate` means that its client has asked for that, instead of losing its connection.
+    fn remove_export(&mut self, export: ExportId, deliberate: bool) -> Option<Export> {
+        let entry = self.exports.remove(&export)?;
+        if !matches!(entry.phase, Phase::Opening(_)) {
+            self.records.disconnect(self.now, &entry.key, deliberate);
+        }
+        Some(entry)
+    }
+
+    fn close(&mut self, export: ExportId, deliberate: bool) {
+        self.remove_export(export, deliberate);
         self.events.push_back(Event::CloseExport { export });
     }
 
@@ -595,10 +685,10 @@ impl Exports {
         }
     }
 
-    /// Returns whether all output has been sent to all clients.
+    /// Returns whether all output has been sent to all clients, and their records are saved.
     #[must_use]
     pub fn is_flushed(&self) -> bool {
-        self.connections.values().all(Connection::is_flushed)
+        self.connections.values().all(Connection::is_flushed) && self.records.is_idle()
     }
 
     /// Returns one entry per volume that is open or opening, sorted by name.
@@ -606,8 +696,8 @@ impl Exports {
     pub fn status(&self) -> Vec<ExportStatus> {
         let mut all: BTreeMap<&str, ExportStatus> = BTreeMap::new();
         for entry in self.exports.values().filter(|entry| !matches!(entry.phase, Phase::Broken)) {
-            let status = all.entry(&entry.volume).or_insert_with(|| ExportStatus {
-                volume: entry.volume.clone(),
+            let status = all.entry(&entry.key.volume).or_insert_with(|| ExportStatus {
+                volume: entry.key.volume.clone(),
                 branch: None,
                 clients: 0,
                 in_flight: 0,
@@ -620,7 +710,7 @@ impl Exports {
         for (_, pending) in &self.tickets {
             let export =
                 self.connections.get(&pending.connection).and_then(|conn| self.exports.get(&conn.export?));
-            if let Some(status) = export.and_then(|entry| all.get_mut(entry.volume.as_str())) {
+            if let Some(status) = export.and_then(|entry| all.get_mut(entry.key.volume.as_str())) {
                 status.in_flight += 1;
             }
         }

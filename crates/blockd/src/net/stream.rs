@@ -38,6 +38,12 @@ impl Stream {
         }
     }
 
+    /// Returns whether a receive is in flight.
+    #[must_use]
+    pub fn is_receiving(&self) -> bool {
+        self.receiving
+    }
+
     /// Marks the receive as complete. Return its buffer with [`Stream::reuse`].
     ///
     /// # Panics

@@ -14,6 +14,7 @@ pub mod machine;
 pub mod mailbox;
 mod notice;
 
+use crate::clients::Clients;
 use crate::control::{Status, ToControl, ToShard};
 use crate::export::{ConnId, Exports, Limits};
 use crate::net::{Links, SocketOp};
@@ -154,6 +155,11 @@ impl<C: StateMachine> Shard<C> {
     /// Sets the I/O timeout and the discard policy of the drives that are added from now on.
     pub fn configure_drives(&mut self, settings: DeviceSettings) {
         self.drives.configure(settings);
+    }
+
+    /// Takes over the client records that earlier processes have stored. Call it before [`Shard::run`].
+    pub fn restore_clients(&mut self, records: Clients) {
+        self.exports.records = records;
     }
 
     /// Starts accepting connections on a listening socket.
@@ -357,7 +363,7 @@ impl<C: StateMachine> Shard<C> {
                         {
                             tracing::debug!(%error, "cannot set the options of an NBD TCP socket");
                         }
-                        self.exports.accept(&mut self.ring, socket);
+                        self.exports.accept(&mut self.ring, socket, tcp);
                         self.deliver_pending(now);
                     }
                 }
@@ -386,6 +392,10 @@ impl<C: StateMachine> Shard<C> {
                 if let Some(event) = event {
                     self.deliver(now, event);
                 }
+            }
+            ToShard::ClientsSaved(result) => {
+                self.exports.records_saved(&result);
+                self.deliver_pending(now);
             }
             ToShard::Drive { drive, mount_id, on_mounted } => {
                 let params =
@@ -433,6 +443,7 @@ impl<C: StateMachine> Shard<C> {
                 Effect::ExportOpened { export, info } => self.exports.opened(export, info),
                 Effect::ExportRefused { export, error } => self.exports.refused(export, &error),
                 Effect::ExportResized { export, geometry } => self.exports.resized(export, geometry),
+                Effect::ExportContinued { export, point } => self.exports.continued(export, point),
                 Effect::ExportReconnect { export } => self.exports.reconnect(export),
                 Effect::ExportClosed { export } => self.exports.closed(&mut self.ring, export),
                 Effect::ExportBroken { export } => self.exports.broken(export),

@@ -21,7 +21,8 @@ use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::sync::mpsc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -33,6 +34,8 @@ struct TestShard {
     thread: JoinHandle<StopOutcome>,
     events: mpsc::Receiver<&'static str>,
     echoed: mpsc::Receiver<usize>,
+    /// While set, the client records cannot be saved.
+    state_dir_full: Arc<AtomicBool>,
 }
 
 fn start() -> TestShard {
@@ -44,16 +47,24 @@ fn start_with(limits: Limits) -> TestShard {
     let socket = dir.path().join("nbd.sock");
     let (path, (ready, started)) = (socket.clone(), mpsc::channel());
     let ((event_tx, events), (echo, echoed)) = (mpsc::channel(), mpsc::channel());
+    let state_dir_full = Arc::new(AtomicBool::new(false));
+    let full = state_dir_full.clone();
     let thread = std::thread::spawn(move || {
         let (mailbox, wake) = Mailbox::new().unwrap();
         let (mail, answers) = (mailbox.sender(), mailbox.sender());
         let fake = FakeNode::new(echo, event_tx);
         // Stand in for the control thread and metad.
-        let control = move |message| {
-            if let ToControl::Volumes { query, .. } = message {
+        let control = move |message| match message {
+            ToControl::Volumes { query, .. } => {
                 let response = volumes(&query);
                 answers.send(ToShard::Volumes { query, response });
             }
+            ToControl::SaveClients { .. } => {
+                let result =
+                    if full.load(Ordering::SeqCst) { Err("clients: no space".into()) } else { Ok(()) };
+                answers.send(ToShard::ClientsSaved(result));
+            }
+            _ => {}
         };
         let mut shard = Shard::new(fake, Ring::new().unwrap(), (mailbox, wake), control);
         shard.configure_exports("n5", limits);
@@ -64,7 +75,7 @@ fn start_with(limits: Limits) -> TestShard {
         shard.run().unwrap()
     });
     let (mail, data) = started.recv().unwrap();
-    TestShard { _dir: dir, socket, data, mail, thread, events, echoed }
+    TestShard { _dir: dir, socket, data, mail, thread, events, echoed, state_dir_full }
 }
 
 fn volumes(query: &VolumeQuery) -> MetaResponse {
@@ -262,7 +273,7 @@ fn misbehaving_clients_do_not_affect_others() {
 }
 
 #[test]
-fn broken_export_fails_requests_while_new_clients_succeed() {
+fn broken_export_fails_requests_until_its_client_closes_the_volume() {
     let shard = start();
     let (mut a, mut b) = (Guest::open(&shard.socket), Guest::open(&shard.socket));
     a.write(0, &[1; 4096]);
@@ -273,14 +284,32 @@ fn broken_export_fails_requests_while_new_clients_succeed() {
         guest.client.submit(Command::Flush);
         assert!(matches!(guest.next(), ClientEvent::Completed { result: Err(nbd::Errno::Io), .. }));
     }
-    let mut c = Guest::open(&shard.socket);
-    assert_eq!(shard.next_event(), "open");
-    assert_eq!(c.call(Command::Flush), Outcome::Done);
-    drop(a);
-    assert_eq!(shard.next_event(), "close");
-    drop(b);
-    assert_eq!(shard.next_event(), "close");
-    assert_eq!(c.call(Command::Flush), Outcome::Done);
+    drop((a, b));
+    assert_eq!([shard.next_event(), shard.next_event()], ["close"; 2]);
+    let mut reconnected = Guest::open(&shard.socket);
+    reconnected.client.submit(Command::Flush);
+    assert!(matches!(reconnected.next(), ClientEvent::Completed { result: Err(nbd::Errno::Io), .. }));
+    reconnected.client.disconnect();
+    reconnected.flush();
+    drop(reconnected);
+    assert_eq!([shard.next_event(), shard.next_event()], ["broken", "close"]);
+    assert_eq!(Guest::open(&shard.socket).call(Command::Flush), Outcome::Done);
+    shard.stop();
+}
+
+#[test]
+fn client_is_admitted_only_once_its_record_is_durable() {
+    let shard = start();
+    shard.state_dir_full.store(true, Ordering::SeqCst);
+    let (_, event) = Guest::connect(&shard.socket, "mem", Goal::Go);
+    assert!(format!("{event:?}").contains("cannot record the client in clients: no space"), "{event:?}");
+    assert_eq!([shard.next_event(), shard.next_event()], ["open", "close"]);
+    shard.state_dir_full.store(false, Ordering::SeqCst);
+    let mut guest = Guest::open(&shard.socket);
+    shard.state_dir_full.store(true, Ordering::SeqCst);
+    assert_eq!(guest.call(Command::Flush), Outcome::Done);
+    drop(guest);
+    assert_eq!(Guest::open(&shard.socket).call(Command::Flush), Outcome::Done, "a recorded client resumes");
     shard.stop();
 }
 

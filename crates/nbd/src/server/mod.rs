@@ -470,6 +470,11 @@ impl Server {
         self.closing.filter(|_| self.in_flight() == 0)
     }
 
+    /// Returns whether the client has ended the connection deliberately, with `NBD_CMD_DISC`.
+    pub fn received_disconnect(&self) -> bool {
+        self.closing == Some(Close::Disconnected)
+    }
+
     /// Returns the number of queued output bytes.
     pub fn output_len(&self) -> usize {
         self.out.len()

@@ -3,8 +3,9 @@
 //! A request is resent with the same request id until metad responds, and metad gives every copy the same
 //! response. Refusals are cached too, so a retry after a refusal needs a new id.
 //!
-//! An attachment with open exports asks for its previous branch and names its previous epoch. It therefore never
-//! gets another volume of the same name, and metad refuses it if another guest has attached in between.
+//! An attachment with open or resuming exports asks for its previous branch and names its previous epoch. It
+//! therefore never gets another volume of the same name, and metad refuses it if another guest has attached in
+//! between.
 
 use super::remote::{Departure, Remote};
 use super::{Attachment, AttachmentId, Attachments, Context, Phase};
@@ -140,7 +141,7 @@ impl Attachment {
     /// Sends or resends the request to metad if it is due.
     pub(super) fn request_attach(&mut self, cx: &mut Context, id: AttachmentId) {
         let snapshot = self.snapshot_name();
-        let resumed = self.last_session.filter(|_| self.has_open_exports());
+        let resumed = self.last_session.filter(|_| self.has_continuing_exports());
         let Phase::Attaching(attaching) = &mut self.phase else { return };
         if attaching.send_at > cx.now {
             return;

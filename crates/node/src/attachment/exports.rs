@@ -2,24 +2,27 @@
 //!
 //! All exports of a volume share one attachment and its session. Requests that arrive while there is no serving
 //! session are queued, so the guest sees a pause rather than an error.
+//!
+//! A client that reconnects *resumes*: its export waits like a new one, but is checked and broken like an open one.
 
 use super::requests::{PendingRequest, Requester};
 use super::{Attachment, AttachmentId, Attachments, Context, Phase};
-use crate::event::{Effect, ExportError, ExportInfo};
+use crate::event::{Effect, ExportError, ExportInfo, ResumePoint};
 use crate::outbox::Outbox;
 use proto::control::{SessionKind, VolumeRef};
 use proto::limits::EXPORT_OPEN_TIMEOUT;
-use proto::{BranchId, ExportId, Geometry, Ticket, Time};
+use proto::{BranchId, Epoch, ExportId, Geometry, Ticket, Time};
 use std::collections::{BTreeMap, VecDeque};
 use volume::{GuestError, GuestReply, GuestRequest, ReaderEvent};
 
 /// The state of an export within its attachment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Export {
-    /// The export is refused unless the volume can be served by `deadline`.
-    Waiting { deadline: Time },
-    /// The export is open. `size` is the volume size in bytes that was last reported to it.
-    Open { size: u64 },
+    /// The export is refused unless the volume can be served by `deadline`. `resumes` is set if its client has used
+    /// the volume before.
+    Waiting { deadline: Time, resumes: Option<ResumePoint> },
+    /// The export is open. The volume size in bytes and the point are those that were last reported to it.
+    Open { size: u64, point: ResumePoint },
 }
 
 impl Export {
@@ -27,8 +30,18 @@ impl Export {
         matches!(self, Export::Open { .. })
     }
 
+    /// Returns whether the client may have cached data of the volume, and must not continue if that has changed.
+    pub fn has_seen_data(&self) -> bool {
+        !matches!(self, Export::Waiting { resumes: None, .. })
+    }
+
+    /// Returns whether the client is resuming from anything other than `point`.
+    pub fn expects_other_than(&self, point: ResumePoint) -> bool {
+        matches!(self, Export::Waiting { resumes: Some(expected), .. } if *expected != point)
+    }
+
     pub fn deadline(&self) -> Time {
-        if let Export::Waiting { deadline } = self { *deadline } else { Time::NEVER }
+        if let Export::Waiting { deadline, .. } = self { *deadline } else { Time::NEVER }
     }
 }
 
@@ -37,9 +50,14 @@ pub(super) fn take_open(exports: &mut BTreeMap<ExportId, Export>) -> Vec<ExportI
     exports.extract_if(.., |_, state| state.is_open()).map(|(export, _)| export).collect()
 }
 
+/// Removes the open and the resuming exports from `exports` and returns their ids.
+pub(super) fn take_continuing(exports: &mut BTreeMap<ExportId, Export>) -> Vec<ExportId> {
+    exports.extract_if(.., |_, state| state.has_seen_data()).map(|(export, _)| export).collect()
+}
+
 impl Attachment {
-    /// Opens the waiting exports if the volume can be served. Also notifies the open exports if the volume has grown
-    /// while they had no session.
+    /// Opens the waiting exports if the volume can be served. Also notifies the open exports of a new session, and
+    /// if the volume has grown while they had none.
     pub(super) fn open_waiting_exports(&mut self, outbox: &mut Outbox) {
         let info = match &self.phase {
             _ if self.requests.abandoned_writes() > 0 => return,
@@ -48,24 +66,30 @@ impl Attachment {
             Phase::Snapshot(snapshot) => snapshot.export_info(),
             _ => return,
         };
-        let ExportInfo { geometry, .. } = info;
+        let ExportInfo { geometry, point, .. } = info;
         for (&export, state) in &mut self.exports {
-            match *state {
-                Export::Waiting { .. } => outbox.emit(Effect::ExportOpened { export, info: info.clone() }),
-                Export::Open { size } if size < geometry.size => {
-                    outbox.emit(Effect::ExportResized { export, geometry })
-                }
-                Export::Open { .. } => continue,
+            let Export::Open { size, point: reported } = state else {
+                outbox.emit(Effect::ExportOpened { export, info: info.clone() });
+                *state = Export::Open { size: geometry.size, point };
+                continue;
+            };
+            if *size < geometry.size {
+                *size = geometry.size;
+                outbox.emit(Effect::ExportResized { export, geometry });
             }
-            *state = Export::Open { size: geometry.size };
+            if std::mem::replace(reported, point) != point {
+                outbox.emit(Effect::ExportContinued { export, point });
+            }
         }
     }
 
     /// Reports a new volume size to the open exports.
     pub(super) fn resize_exports(&mut self, outbox: &mut Outbox, geometry: Geometry) {
-        for (&export, state) in self.exports.iter_mut().filter(|(_, state)| state.is_open()) {
-            *state = Export::Open { size: geometry.size };
-            outbox.emit(Effect::ExportResized { export, geometry });
+        for (&export, state) in &mut self.exports {
+            if let Export::Open { size, .. } = state {
+                *size = geometry.size;
+                outbox.emit(Effect::ExportResized { export, geometry });
+            }
         }
     }
 
@@ -163,17 +187,38 @@ impl Attachment {
 impl Attachments {
     /// Adds an export of the named volume or snapshot. It is opened or refused now or later.
     pub fn open_export(&mut self, cx: &mut Context, export: ExportId, volume: String) {
+        self.add_waiting_export(cx, export, volume, None);
+    }
+
+    /// Adds an export for a client that has seen the volume or snapshot at `from`. It is opened, refused or broken
+    /// now or later.
+    pub fn resume_export(&mut self, cx: &mut Context, export: ExportId, volume: String, from: ResumePoint) {
+        self.add_waiting_export(cx, export, volume, Some(from));
+    }
+
+    fn add_waiting_export(
+        &mut self,
+        cx: &mut Context,
+        export: ExportId,
+        volume: String,
+        resumes: Option<ResumePoint>,
+    ) {
         assert!(!self.by_export.contains_key(&export), "{export} is opened twice");
         if self.stopping {
             return cx.outbox.emit(Effect::ExportRefused { export, error: ExportError::ShuttingDown });
         }
-        // Snapshot attachments are not shared, because the name may refer to a different snapshot by now.
-        let id = match volume.contains('@') {
-            true => self.create(cx, VolumeRef::Name(volume), SessionKind::Guest),
-            false => self.find_or_create(cx, volume),
+        let id = match resumes {
+            Some(ResumePoint::Fenced) => return self.break_exports(cx, vec![export], VecDeque::new()),
+            // Snapshot attachments are not shared, because the name may refer to a different snapshot by now.
+            _ if volume.contains('@') => self.create(cx, VolumeRef::Name(volume), SessionKind::Guest),
+            Some(ResumePoint::Volume { branch, epoch }) => self.find_or_resume(cx, volume, (branch, epoch)),
+            Some(ResumePoint::Snapshot { .. }) => {
+                return self.break_exports(cx, vec![export], VecDeque::new());
+            }
+            None => self.find_or_create(cx, volume),
         };
-        let attachment =
-            self.add_exports(id, [(export, Export::Waiting { deadline: cx.now + EXPORT_OPEN_TIMEOUT })]);
+        let deadline = cx.now + EXPORT_OPEN_TIMEOUT;
+        let attachment = self.add_exports(id, [(export, Export::Waiting { deadline, resumes })]);
         if attachment.requests.abandoned_writes() == 0 {
             attachment.idle_since = None;
         }
@@ -193,6 +238,24 @@ impl Attachments {
             Some((id, _)) => *id,
             None => self.create(cx, VolumeRef::Name(name), SessionKind::Guest),
         }
+    }
+
+    /// Returns the attachment that continues `session`, creating it if necessary.
+    ///
+    /// An attachment in a later session is not shared, because only metad knows what happened in between. If metad
+    /// lets the client resume, the new session displaces that one and takes over its exports.
+    fn find_or_resume(&mut self, cx: &mut Context, name: String, session: (BranchId, Epoch)) -> AttachmentId {
+        let continues = |attachment: &Attachment| {
+            // An attachment that waits for metad has named its last session only if it has continuing exports.
+            let checked = attachment.session().is_some() || attachment.has_continuing_exports();
+            attachment.kind == SessionKind::Guest && attachment.last_session == Some(session) && checked
+        };
+        if let Some((id, _)) = self.all.iter().find(|(_, attachment)| continues(attachment)) {
+            return *id;
+        }
+        let id = self.create(cx, VolumeRef::Name(name), SessionKind::Guest);
+        self.all.get_mut(&id).expect("the attachment was just created").last_session = Some(session);
+        id
     }
 
     /// Adds exports to the attachment `id` and returns the attachment.
@@ -286,8 +349,8 @@ impl Attachments {
         }
     }
 
-    /// Breaks the open exports of an attachment, because the volume was used by another guest, was deleted, or has
-    /// lost writes. Waiting exports have seen nothing of the volume yet, so they start over.
+    /// Breaks the open and resuming exports of an attachment, because the volume was used by another guest, was
+    /// deleted, or has lost writes. The other exports have seen nothing of the volume yet, so they start over.
     pub(super) fn break_open_exports(&mut self, cx: &mut Context, id: AttachmentId) {
         let Some(attachment) = self.all.get_mut(&id) else { return };
         attachment.last_session = None;
@@ -295,7 +358,7 @@ impl Attachments {
             attaching.restart(cx.now);
         }
         // Waiting exports send no requests, so all requests can be failed.
-        let (broken, requests) = (take_open(&mut attachment.exports), attachment.requests.take_all());
+        let (broken, requests) = (take_continuing(&mut attachment.exports), attachment.requests.take_all());
         let unused = attachment.exports.is_empty();
         self.break_exports(cx, broken, requests);
         if unused {

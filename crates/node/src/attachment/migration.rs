@@ -22,7 +22,7 @@ use super::requests::{PendingRequest, Requester};
 use super::session::LocalSession;
 use super::{Attachment, AttachmentId, Attachments, Context, Phase};
 use crate::bugs::SeededBugs;
-use crate::event::ExportInfo;
+use crate::event::{ExportInfo, ResumePoint};
 use proto::control::{RemoteSession, SessionKind, VolumeRef};
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame};
 use proto::{Epoch, NodeId, Refusal, Ticket};
@@ -87,7 +87,8 @@ impl Attachments {
             && let Some(attachment) = self.all.get_mut(&id)
         {
             attachment.last_session = Some((branch, epoch));
-            let info = ExportInfo { name, branch, geometry, read_only: false };
+            let point = ResumePoint::Volume { branch, epoch };
+            let info = ExportInfo { name, branch, geometry, read_only: false, point };
             attachment.become_remote(cx, Remote::new(node, info));
         }
     }

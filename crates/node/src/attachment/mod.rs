@@ -23,7 +23,8 @@
 //! - A branch has at most one session on this node.
 //! - Every guest request is completed exactly once.
 //! - An open export never silently continues on a volume that another guest has written, or that has lost writes.
-//!   It is *broken* instead: all its requests fail until its clients disconnect.
+//!   It is *broken* instead: all its requests fail until its clients disconnect. The same holds for an export
+//!   whose client has reconnected, if the I/O layer recognizes that client.
 
 mod assignments;
 mod attach;
@@ -80,8 +81,8 @@ struct Attachment {
     volume: VolumeRef,
     kind: SessionKind,
     phase: Phase,
-    /// The branch and epoch of the latest session that served the open exports. They may continue only if no other
-    /// guest has attached since.
+    /// The branch and epoch of the latest session that served the open and resuming exports. They may continue only
+    /// if no other guest has attached since.
     last_session: Option<(BranchId, Epoch)>,
     exports: BTreeMap<ExportId, Export>,
     requests: Requests,
@@ -101,6 +102,11 @@ impl Attachment {
 
     fn has_open_exports(&self) -> bool {
         self.exports.values().any(Export::is_open)
+    }
+
+    /// Returns whether any export is open or resuming.
+    fn has_continuing_exports(&self) -> bool {
+        self.exports.values().any(Export::has_seen_data)
     }
 
     /// Returns the branch of a maintenance attachment.

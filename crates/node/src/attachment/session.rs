@@ -8,14 +8,14 @@ use super::attach::Attaching;
 use super::exports::{self, Export};
 use super::requests::PendingRequest;
 use super::{Attachment, AttachmentId, Attachments, Context, Instance, Phase};
-use crate::event::{ExportInfo, Notice};
+use crate::event::{ExportInfo, Notice, ResumePoint};
 use crate::metad::Purpose;
 use crate::outbox::{Outbox, Task};
 use crate::peer::{Endpoint, Leases};
 use proto::control::{Attached, MetaRequest, SessionKind, SnapshotInfo, VolumeRef};
 use proto::handshake::Negotiated;
 use proto::message::{Reply, ReplyFrame};
-use proto::{BranchId, Epoch, ExportId, Geometry, NodeId, RequestId, Time};
+use proto::{BranchId, Epoch, ExportId, Geometry, Level, NodeId, RequestId, Time};
 use std::collections::{BTreeMap, VecDeque};
 use store::Source;
 use volume::event::WaitReason;
@@ -53,7 +53,8 @@ impl LocalSession {
     }
 
     pub fn export_info(&self) -> ExportInfo {
-        ExportInfo { name: self.name.clone(), branch: self.branch, geometry: self.geometry, read_only: false }
+        let (branch, point) = (self.branch, ResumePoint::Volume { branch: self.branch, epoch: self.epoch });
+        ExportInfo { name: self.name.clone(), branch, geometry: self.geometry, read_only: false, point }
     }
 
     /// Gives the session a new connection to its own node, from which it learns the current local drives.
@@ -86,6 +87,8 @@ pub(super) struct LocalReader {
     pub instance: Instance,
     /// The name in the form `volume@snapshot`.
     pub name: String,
+    /// Identifies the view that the name denoted when the reader was started.
+    pub point: ResumePoint,
     /// Identifies the reader to the local stores.
     pub source: Source,
 }
@@ -98,7 +101,7 @@ impl LocalReader {
 
     pub fn export_info(&self) -> ExportInfo {
         let (branch, geometry) = (self.reader.branch(), self.reader.geometry());
-        ExportInfo { name: self.name.clone(), branch, geometry, read_only: true }
+        ExportInfo { name: self.name.clone(), branch, geometry, read_only: true, point: self.point }
     }
 }
 
@@ -211,7 +214,7 @@ impl Attachments {
     pub(super) fn start_session(&mut self, cx: &mut Context, id: AttachmentId, attached: Attached) {
         let (branch, epoch) = (attached.branch, attached.epoch);
         let attachment = &self.all[&id];
-        let resumed = attachment.last_session.filter(|_| attachment.has_open_exports());
+        let resumed = attachment.last_session.filter(|_| attachment.has_continuing_exports());
         if resumed.is_some_and(|(previous, _)| previous != branch) {
             // This is not the branch that the open exports were using.
             cx.metad.release_epoch(cx.now, branch, epoch);
@@ -253,7 +256,7 @@ impl Attachments {
         self.by_branch.insert(branch, id);
         let name = local.name.clone();
         let attachment = self.add_exports(id, displaced.exports);
-        if attachment.has_open_exports() {
+        if attachment.has_continuing_exports() {
             local.session.mark_guests_continuing();
         }
         attachment.requests.prepend(displaced.requests);
@@ -277,11 +280,11 @@ impl Attachments {
             return Displaced { exports, requests, migration_peer };
         }
         // Another session held the volume in between, and may have written to it.
-        self.break_exports(cx, exports::take_open(&mut exports), requests);
+        self.break_exports(cx, exports::take_continuing(&mut exports), requests);
         Displaced { exports, ..Displaced::default() }
     }
 
-    /// Updates the attachment's name if the volume was renamed. Exports still waiting for the old name move to
+    /// Updates the attachment's name if the volume was renamed. New exports that wait for the old name move to
     /// another attachment, because that name now refers to a different volume or to none.
     fn follow_rename(&mut self, cx: &mut Context, id: AttachmentId, name: String) {
         let Some(Attachment { volume: VolumeRef::Name(current), exports, .. }) = self.all.get_mut(&id) else {
@@ -291,7 +294,7 @@ impl Attachments {
             return;
         }
         let old_name = std::mem::replace(current, name);
-        let waiting: Vec<_> = exports.extract_if(.., |_, state| !state.is_open()).collect();
+        let waiting: Vec<_> = exports.extract_if(.., |_, state| !state.has_seen_data()).collect();
         if !waiting.is_empty() {
             let other = self.find_or_create(cx, old_name);
             self.add_exports(other, waiting).open_waiting_exports(cx.outbox);
@@ -302,10 +305,16 @@ impl Attachments {
     pub(super) fn start_reader(&mut self, cx: &mut Context, id: AttachmentId, info: SnapshotInfo) {
         let Some(attachment) = self.all.get_mut(&id) else { return };
         let Some((volume, snapshot)) = attachment.snapshot_name() else { return };
+        let Some(&Level { branch, generation, .. }) = info.levels.first() else { return };
+        let point = ResumePoint::Snapshot { branch, generation };
+        if attachment.exports.values().any(|export| export.expects_other_than(point)) {
+            return self.break_open_exports(cx, id);
+        }
         let instance = self.instances.allocate(id);
         let snapshot = LocalReader {
             attachment: id,
             instance,
+            point,
             name: format!("{volume}@{snapshot}"),
             source: cx.endpoints.open(Endpoint::Attachment(id, instance)),
             reader: SnapshotReader::new(volume, snapshot, info, cx.params.cluster, cx.params.node, cx.now),

@@ -119,6 +119,9 @@ impl Node {
             Event::OpenExport { export, volume } => {
                 self.with_attachments(now, |attachments, cx| attachments.open_export(cx, export, volume));
             }
+            Event::ResumeExport { export, volume, from } => self.with_attachments(now, |attachments, cx| {
+                attachments.resume_export(cx, export, volume, from);
+            }),
             Event::CloseExport { export } => {
                 self.with_attachments(now, |attachments, cx| attachments.close_export(cx, export));
             }

@@ -12,6 +12,7 @@ mod drives;
 mod failures;
 mod harness;
 mod migration;
+mod resume;
 mod sessions;
 mod snapshots;
 mod space;

@@ -58,7 +58,7 @@ impl World {
             Effect::ExportClosed { export } => self.export_closed(host, run_id, export),
             Effect::ExportBroken { export } => self.export_broken(host, run_id, export),
             Effect::ExportResized { export, geometry } => self.export_sized((host, run_id, export), geometry),
-            Effect::ExportReconnect { .. } => {}
+            Effect::ExportContinued { .. } | Effect::ExportReconnect { .. } => {}
             Effect::Complete { export, ticket, result } => {
                 self.completed(host, run_id, export, ticket, &result)
             }

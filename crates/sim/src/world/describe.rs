@@ -56,7 +56,7 @@ pub fn code(e: &Event) -> u64 {
         Event::LinkClosed { link } => 5 << 32 ^ link.0,
         Event::Meta { token, .. } => 6 << 32 ^ *token,
         Event::Watch(_) => 7 << 32,
-        Event::OpenExport { export, .. } => 8 << 32 ^ export.0,
+        Event::OpenExport { export, .. } | Event::ResumeExport { export, .. } => 8 << 32 ^ export.0,
         Event::CloseExport { export } => 9 << 32 ^ export.0,
         Event::Guest { request, .. } => 10 << 32 ^ request.ticket.0,
         Event::Wake => 11 << 32,
@@ -108,6 +108,6 @@ pub fn effect_code(e: &Effect) -> u64 {
         Effect::DriveMounted { .. } => 13 << 60,
         Effect::DriveFailed { .. } => 14 << 60,
         Effect::Stopped => 15 << 60,
-        Effect::Notice(_) => 0,
+        Effect::ExportContinued { .. } | Effect::Notice(_) => 0,
     }
 }

@@ -54,6 +54,8 @@ pub struct Attachment {
     nodes: u32,
     start: Instant,
     state: Mutex<State>,
+    /// The latest placement for which `announce` has succeeded.
+    announced: Mutex<Option<Placement>>,
 }
 
 /// Returns whether a guest may connect. Only connections of the current client, or of the previous client on
@@ -67,7 +69,8 @@ impl Attachment {
         let node = u32::try_from(rng.within(1, nodes.into())).expect("the node number fits in u32");
         let (now, since, retry_period) = (Placement { client: 1, node }, Instant::now(), RETRY_PERIODS[2]);
         let (open, moves) = (BTreeMap::new(), vec![Move { us: 0, at: now }]);
-        Attachment { nodes, start, state: Mutex::new(State { now, since, retry_period, open, rng, moves }) }
+        let state = Mutex::new(State { now, since, retry_period, open, rng, moves });
+        Attachment { nodes, start, state, announced: Mutex::default() }
     }
 
     fn locked(&self) -> MutexGuard<'_, State> {
@@ -111,6 +114,17 @@ impl Attachment {
 
     pub fn moves(&self) -> Vec<Move> {
         self.locked().moves.clone()
+    }
+
+    /// Opens and closes the volume once per placement. All guests are threads of this process, so the node would
+    /// otherwise take them for the guests of an earlier placement, and fail their requests.
+    fn announce(&self, at: Placement, uri: &Uri) -> Result<(), Error> {
+        let mut announced = self.announced.lock().unwrap_or_else(PoisonError::into_inner);
+        if *announced != Some(at) && self.current() == at {
+            Client::connect(uri, SETTINGS)?.disconnect();
+            *announced = Some(at);
+        }
+        Ok(())
     }
 
     /// Handles a failed connection attempt, and moves the guests once the retry period has passed.
@@ -171,8 +185,13 @@ impl Connector<'_> {
             let uri = Uri::unix(self.handle.socket(placement.node), self.volume);
             // The connection must be closed before the guest is unregistered. It is dropped unused if the
             // guests moved while it was opening, because a newer client may already have been served.
-            let result = Client::connect(&uri, SETTINGS).map(|mut client| {
-                if self.attachment.current() == placement { work(&mut client, placement) } else { Ok(()) }
+            let announced = self.attachment.announce(placement, &uri);
+            let result = announced.and_then(|()| Client::connect(&uri, SETTINGS)).map(|mut client| {
+                if self.attachment.current() == placement {
+                    work(&mut client, placement)?;
+                }
+                client.disconnect();
+                Ok::<(), Error>(())
             });
             self.attachment.leave(self.guest);
             match result {

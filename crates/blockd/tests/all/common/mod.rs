@@ -8,6 +8,7 @@ use nbd::memory::{MemoryDisk, Reply};
 use nbd::{Mode, Op};
 use node::{
     DriveState, DriveView, Effect, Event, ExportError, ExportInfo, JournalUsage, LinkId, PendingAttachment,
+    ResumePoint,
 };
 use proto::control::WatchUpdate;
 use proto::{BranchId, ClusterId, DriveId, ExportId, Geometry, NodeId, Ticket, Time};
@@ -98,6 +99,12 @@ impl FakeNode {
         }
     }
 
+    fn break_export(&mut self, export: ExportId) {
+        self.broken.push(export);
+        self.effects.push_back(Effect::ExportBroken { export });
+        self.event_tx.send("broken").unwrap();
+    }
+
     fn open_export(&mut self, export: ExportId, volume: String) {
         if ["mem", "mem@s", "stuck"].contains(&&*volume) {
             self.event_tx.send("open").unwrap();
@@ -107,7 +114,8 @@ impl FakeNode {
             }
             let geometry = Geometry { size: SIZE, chunk_shift: 24 };
             let read_only = volume.contains('@');
-            let info = ExportInfo { name: volume, branch: BranchId(1), geometry, read_only };
+            let point = ResumePoint::Volume { branch: BranchId(1), epoch: proto::Epoch(1) };
+            let info = ExportInfo { name: volume, branch: BranchId(1), geometry, read_only, point };
             return self.effects.push_back(Effect::ExportOpened { export, info });
         }
         let error = match volume.as_str() {
@@ -134,7 +142,10 @@ impl StateMachine for FakeNode {
     fn handle(&mut self, now: Time, event: Event) {
         assert!(self.effects.is_empty(), "effects are drained before the next event");
         match event {
-            Event::OpenExport { export, volume, .. } => self.open_export(export, volume),
+            Event::ResumeExport { export, from: ResumePoint::Fenced, .. } => self.break_export(export),
+            Event::OpenExport { export, volume } | Event::ResumeExport { export, volume, .. } => {
+                self.open_export(export, volume);
+            }
             Event::AddDrive(d) => {
                 let state = self.mount_results.pop_front().unwrap_or(DriveState::Serving);
                 let (handle, drive) = (d.handle, DriveId(u64::from(d.handle) + 100));
@@ -174,11 +185,7 @@ impl StateMachine for FakeNode {
                 }
             }
             Event::Watch(WatchUpdate::Fenced { .. }) => {
-                for export in self.open.drain(..) {
-                    self.broken.push(export);
-                    self.effects.push_back(Effect::ExportBroken { export });
-                    self.event_tx.send("broken").unwrap();
-                }
+                std::mem::take(&mut self.open).into_iter().for_each(|export| self.break_export(export));
             }
             Event::Dialled { link } => {
                 for i in 0..8_u8 {

@@ -392,6 +392,9 @@ impl Cluster {
             Effect::ExportResized { export, geometry } => {
                 self.seen.opened.get_mut(&export).unwrap().geometry = geometry
             }
+            Effect::ExportContinued { export, point } => {
+                self.seen.opened.get_mut(&export).unwrap().point = point
+            }
             Effect::ExportClosed { export } => drop(self.seen.closed.insert(export)),
             Effect::ExportBroken { export } => drop(self.seen.broken.insert(export)),
             Effect::Complete { export, ticket, result } => {

@@ -1,0 +1,131 @@
+//! The identity by which a client is recognized when it connects again.
+//!
+//! Each kind of export adds a variant to [`ClientId`] and a function that derives it from a new connection. An
+//! identity must survive a restart of blockd, and should change when the guest loses its caches. Sharing one identity
+//! among several guests is safe, but gives a new guest the errors that were meant for an old one.
+
+use crate::sys;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::net::{IpAddr, TcpStream};
+use std::os::fd::OwnedFd;
+
+/// Identifies the guest behind a connection. `boot` is the kernel's boot id in hexadecimal.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
+pub enum ClientId {
+    /// A process on this host. `start` is its start time in clock ticks since boot, which distinguishes it from a later
+    /// process with the same id.
+    Process { boot: String, pid: u32, start: u64 },
+    /// A process on this host that blockd cannot see, because of a pid namespace or `hidepid`. `inode` is that of
+    /// its pidfd, which is unique within a boot since Linux 6.9. Older kernels leave only the user id.
+    HiddenProcess { boot: String, uid: u32, inode: u64 },
+    /// A host that connects over TCP. The port is omitted because it changes with every connection.
+    Host { address: IpAddr },
+}
+
+/// Whether a client that is not connected still exists.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Presence {
+    Running,
+    Gone,
+    Unknown,
+}
+
+impl ClientId {
+    /// Identifies the process that connected a Unix socket.
+    ///
+    /// # Errors
+    /// Fails if the kernel does not provide the peer's credentials or status.
+    pub fn of_unix_peer(socket: &OwnedFd, boot: &str) -> io::Result<ClientId> {
+        let (pid, uid) = sys::peer_credentials(socket)?;
+        let boot = boot.to_owned();
+        Ok(match start_time(pid)? {
+            Some(start) => ClientId::Process { boot, pid, start },
+            None => ClientId::HiddenProcess { boot, uid, inode: sys::peer_pidfd_inode(socket).unwrap_or(0) },
+        })
+    }
+
+    /// Identifies the host that connected a TCP socket.
+    ///
+    /// # Errors
+    /// Fails if the connection has already been reset.
+    pub fn of_tcp_peer(socket: &OwnedFd) -> io::Result<ClientId> {
+        let address = TcpStream::from(socket.try_clone()?).peer_addr()?.ip().to_canonical();
+        Ok(ClientId::Host { address })
+    }
+
+    pub(super) fn presence(&self, current_boot: &str) -> Presence {
+        match self {
+            ClientId::Process { boot, .. } | ClientId::HiddenProcess { boot, .. } if boot != current_boot => {
+                Presence::Gone
+            }
+            ClientId::Process { pid, start, .. } => match start_time(*pid) {
+                Ok(found) if found == Some(*start) => Presence::Running,
+                Ok(_) => Presence::Gone,
+                Err(_) => Presence::Unknown,
+            },
+            ClientId::HiddenProcess { .. } | ClientId::Host { .. } => Presence::Unknown,
+        }
+    }
+}
+
+/// Returns the start time of a process, or `None` if it does not exist or is not visible. The kernel reports a peer
+/// outside blockd's pid namespace as process 0, which never exists.
+fn start_time(pid: u32) -> io::Result<Option<u64>> {
+    let stat = match std::fs::read(format!("/proc/{pid}/stat")) {
+        Ok(stat) => stat,
+        Err(error)
+            if matches!(
+                error.raw_os_error(),
+                Some(libc::ENOENT | libc::ESRCH | libc::EPERM | libc::EACCES)
+            ) =>
+        {
+            return Ok(None);
+        }
+        Err(error) => return Err(error),
+    };
+    parse_start_time(&stat)
+        .map(Some)
+        .ok_or_else(|| io::Error::other(format!("cannot parse /proc/{pid}/stat")))
+}
+
+/// Extracts field 22 of `proc_pid_stat(5)`. Field 2 is the process's name in parentheses, and may hold any bytes.
+fn parse_start_time(stat: &[u8]) -> Option<u64> {
+    let after_name = stat.rsplit(|byte| *byte == b')').next()?;
+    std::str::from_utf8(after_name).ok()?.split_whitespace().nth(22 - 3)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::TcpListener;
+    use std::os::unix::net::UnixStream;
+
+    #[test]
+    fn reused_process_id_or_another_boot_is_a_different_client() {
+        let socket = OwnedFd::from(UnixStream::pair().unwrap().0);
+        let own = ClientId::of_unix_peer(&socket, "a").unwrap();
+        let ClientId::Process { boot, pid, start } = own.clone() else { panic!("{own:?}") };
+        assert_eq!(pid, std::process::id());
+        assert_eq!((own.presence("a"), own.presence("b")), (Presence::Running, Presence::Gone));
+        assert_eq!(ClientId::Process { boot, pid, start: start + 1 }.presence("a"), Presence::Gone);
+    }
+
+    #[test]
+    fn process_name_cannot_forge_the_start_time() {
+        let stat = b"7 (a) \xff 1) S 1 7 7 0 -1 4194304 90 0 0 0 0 0 0 0 20 0 1 0 4711 5000 200";
+        assert_eq!(parse_start_time(stat), Some(4711));
+    }
+
+    #[test]
+    fn tcp_connections_of_one_host_share_an_identity() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        for _ in 0..2 {
+            let _client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+            let id = ClientId::of_tcp_peer(&listener.accept().unwrap().0.into()).unwrap();
+            assert_eq!(id, ClientId::Host { address: [127, 0, 0, 1].into() });
+        }
+    }
+}

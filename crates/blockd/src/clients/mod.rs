@@ -1,0 +1,224 @@
+//! Remembers which client has used which volume, so that a client that reconnects is not taken for a new guest.
+//!
+//! A guest caches data, so it must not continue on a volume that has changed behind it. The state machine decides
+//! that from a [`ResumePoint`]. [`Clients`] keeps that point for each [`ClientId`] and export name, for all kinds of
+//! export. The control thread stores the records in the state directory. See
+//! `docs/decisions/0026-client-records.md`.
+//!
+//! # Invariants
+//!
+//! - A client can do I/O only once its record is durable ([`Clients::is_durable`]).
+//! - A record that is [`ResumePoint::Fenced`] stays so until it is removed.
+//! - A record with a connection is never removed.
+
+mod identity;
+
+pub use identity::ClientId;
+
+use identity::Presence;
+use node::ResumePoint;
+use proto::{Span, Time};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The file in the state directory that holds the records, as one line of JSON each.
+pub const FILE: &str = "clients";
+/// Interval between checks whether disconnected clients still exist, in seconds.
+const CHECK_INTERVAL_SECS: u64 = 10;
+/// How long a disconnected client is remembered if blockd cannot tell whether it exists, in seconds. Only time
+/// during which blockd runs counts.
+const UNKNOWN_EXPIRY_SECS: u64 = 24 * 3600;
+/// The most records without a connection per client. It bounds the records of a long-lived process that opens one
+/// volume after another and never closes them properly.
+const DISCONNECTED_MAX: usize = 1024;
+
+/// Identifies a record.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Key {
+    /// The client.
+    pub client: ClientId,
+    /// The name under which the client opened the volume or snapshot.
+    pub volume: String,
+}
+
+/// The disk as its client knows it. A fenced client is shown the same disk again, even if the volume is gone.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Disk {
+    /// The point from which the client may continue.
+    pub point: ResumePoint,
+    /// The size in bytes.
+    pub size: u64,
+    /// True for a snapshot.
+    pub read_only: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Record {
+    disk: Disk,
+    /// For how long the client has had no connection, in seconds.
+    disconnected_secs: u64,
+    #[serde(skip)]
+    connections: usize,
+    /// The change that created the record. It is 0 for a record that was loaded.
+    #[serde(skip)]
+    created_by: u64,
+}
+
+/// The records of all clients of a node.
+#[derive(Debug, Default)]
+pub struct Clients {
+    boot: String,
+    records: BTreeMap<Key, Record>,
+    /// The number of changes to the records, and how many of them the latest save and the latest successful save
+    /// included.
+    changes: u64,
+    submitted: u64,
+    saved: u64,
+    saving: bool,
+    check_at: Option<Time>,
+}
+
+impl Clients {
+    /// Loads the records from the content of [`FILE`]. `boot` is the kernel's boot id.
+    ///
+    /// # Errors
+    /// Fails if a line is not a valid record.
+    pub fn load(text: &str, boot: [u8; 16]) -> serde_json::Result<Clients> {
+        let records = text.lines().map(serde_json::from_str::<(Key, Record)>).collect::<Result<_, _>>()?;
+        Ok(Clients { boot: hex::encode(boot), records, check_at: Some(Time::ZERO), ..Clients::default() })
+    }
+
+    /// Returns the boot id in the form that [`ClientId`] uses.
+    #[must_use]
+    pub fn boot(&self) -> &str {
+        &self.boot
+    }
+
+    /// Returns the disk that the client knows, or `None` if it is a new guest.
+    #[must_use]
+    pub fn get(&self, key: &Key) -> Option<Disk> {
+        self.records.get(key).map(|record| record.disk)
+    }
+
+    /// Counts a connection that is about to be given `disk`. It must wait for [`Clients::is_durable`].
+    pub fn connect(&mut self, key: &Key, disk: Disk) {
+        let record = self.records.entry(key.clone()).or_insert_with(|| {
+            self.changes += 1;
+            Record { disk, disconnected_secs: 0, connections: 0, created_by: self.changes }
+        });
+        record.connections += 1;
+        self.changes += u64::from(std::mem::take(&mut record.disconnected_secs) > 0);
+        self.advance(key, disk.point);
+    }
+
+    /// Records a new point for a connected client.
+    pub fn advance(&mut self, key: &Key, point: ResumePoint) {
+        if let Some(Record { disk, .. }) = self.records.get_mut(key)
+            && ![point, ResumePoint::Fenced].contains(&disk.point)
+        {
+            disk.point = point;
+            self.changes += 1;
+        }
+    }
+
+    /// Ends a connection. If it is the last one and the client has `closed` the volume deliberately, the client is
+    /// a new guest from now on.
+    pub fn disconnect(&mut self, now: Time, key: &Key, closed: bool) {
+        let Some(record) = self.records.get_mut(key) else { return };
+        record.connections -= 1;
+        if record.connections > 0 {
+            return;
+        }
+        // No I/O has been done under a record that is not durable.
+        if closed || record.created_by > self.saved {
+            self.records.remove(key);
+            self.changes += 1;
+        } else {
+            self.check_at.get_or_insert(now + Span::secs(CHECK_INTERVAL_SECS));
+            self.limit_records_of(&key.client);
+        }
+    }
+
+    fn limit_records_of(&mut self, client: &ClientId) {
+        let first = Key { client: client.clone(), volume: String::new() };
+        let own = self.records.range(first..).take_while(|(key, _)| key.client == *client);
+        let disconnected = own.filter(|(_, record)| record.connections == 0);
+        if disconnected.clone().count() > DISCONNECTED_MAX
+            && let Some((oldest, _)) = disconnected.min_by_key(|(_, record)| record.created_by)
+        {
+            let oldest = oldest.clone();
+            tracing::warn!(
+                ?client,
+                volume = oldest.volume,
+                "client has left too many volumes unclosed; forgetting one"
+            );
+            self.records.remove(&oldest);
+            self.changes += 1;
+        }
+    }
+
+    /// Returns whether the client would still be recognized after a crash.
+    #[must_use]
+    pub fn is_durable(&self, key: &Key) -> bool {
+        self.records.get(key).is_some_and(|record| record.created_by <= self.saved)
+    }
+
+    /// Returns when [`Clients::maintain`] next has work, or `Time::NEVER`.
+    #[must_use]
+    pub fn next_wake(&self) -> Time {
+        self.check_at.unwrap_or(Time::NEVER)
+    }
+
+    /// Removes the records of clients that are gone, and retries a save that failed.
+    pub fn maintain(&mut self, now: Time) {
+        if self.next_wake() > now {
+            return;
+        }
+        let before = self.records.len();
+        self.records.retain(|key, record| {
+            if record.connections > 0 {
+                return true;
+            }
+            record.disconnected_secs = record.disconnected_secs.saturating_add(CHECK_INTERVAL_SECS);
+            match key.client.presence(&self.boot) {
+                Presence::Running => true,
+                Presence::Gone => false,
+                Presence::Unknown => record.disconnected_secs <= UNKNOWN_EXPIRY_SECS,
+            }
+        });
+        let failed = !self.saving && self.saved < self.submitted;
+        self.changes += u64::from(failed || self.records.len() < before);
+        let waiting = self.records.values().any(|record| record.connections == 0);
+        self.check_at = waiting.then(|| now + Span::secs(CHECK_INTERVAL_SECS));
+    }
+
+    /// Returns the new content of [`FILE`] if the records have changed and no save is in progress.
+    /// [`Clients::finish_save`] must follow.
+    pub fn begin_save(&mut self) -> Option<String> {
+        if self.saving || self.submitted == self.changes {
+            return None;
+        }
+        (self.saving, self.submitted) = (true, self.changes);
+        let line = |entry| serde_json::to_string(&entry).expect("a record is representable in JSON") + "\n";
+        Some(self.records.iter().map(line).collect())
+    }
+
+    /// Handles the result of a save.
+    pub fn finish_save(&mut self, now: Time, succeeded: bool) {
+        self.saving = false;
+        if succeeded {
+            self.saved = self.submitted;
+        } else {
+            self.check_at.get_or_insert(now + Span::secs(CHECK_INTERVAL_SECS));
+        }
+    }
+
+    /// Returns whether no save is in progress or due.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        !self.saving && self.submitted == self.changes
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,113 @@
+use super::*;
+use proto::{BranchId, Epoch};
+use std::os::unix::net::UnixStream;
+
+const BOOT: [u8; 16] = [1; 16];
+
+fn disk(epoch: u32) -> Disk {
+    Disk {
+        point: ResumePoint::Volume { branch: BranchId(1), epoch: Epoch(epoch) },
+        size: 4096,
+        read_only: false,
+    }
+}
+
+fn key(client: ClientId) -> Key {
+    Key { client, volume: "v".into() }
+}
+
+fn remote() -> Key {
+    key(ClientId::Host { address: [10, 0, 0, 1].into() })
+}
+
+fn this_process() -> Key {
+    key(ClientId::of_unix_peer(&UnixStream::pair().unwrap().0.into(), &hex::encode(BOOT)).unwrap())
+}
+
+fn save(clients: &mut Clients) -> String {
+    let text = clients.begin_save().expect("the records have changed");
+    clients.finish_save(Time::ZERO, true);
+    text
+}
+
+/// Returns saved records with one connection for each key, and their file.
+fn connected(keys: &[Key]) -> (Clients, String) {
+    let mut clients = Clients::load("", BOOT).unwrap();
+    keys.iter().for_each(|key| clients.connect(key, disk(1)));
+    let text = save(&mut clients);
+    (clients, text)
+}
+
+#[test]
+fn record_is_durable_only_after_a_save_that_includes_it() {
+    let mut clients = Clients::default();
+    clients.connect(&remote(), disk(1));
+    assert!(clients.begin_save().is_some());
+    clients.connect(&this_process(), disk(1));
+    assert_eq!(clients.begin_save(), None, "saves must not overtake each other");
+    clients.finish_save(Time::ZERO, true);
+    assert!(clients.is_durable(&remote()) && !clients.is_durable(&this_process()));
+    assert!(clients.begin_save().is_some());
+    clients.finish_save(Time::ZERO, false);
+    assert!(!clients.is_durable(&this_process()) && clients.begin_save().is_none());
+    clients.maintain(clients.next_wake());
+    save(&mut clients);
+    assert!(clients.is_durable(&this_process()));
+}
+
+#[test]
+fn latest_point_and_a_fence_survive_a_restart() {
+    let (mut clients, _) = connected(&[remote(), this_process()]);
+    clients.advance(&remote(), disk(2).point);
+    clients.advance(&this_process(), ResumePoint::Fenced);
+    clients.connect(&this_process(), disk(3));
+    let restarted = Clients::load(&save(&mut clients), BOOT).unwrap();
+    assert_eq!(restarted.get(&remote()), Some(disk(2)));
+    assert_eq!(restarted.get(&this_process()).unwrap().point, ResumePoint::Fenced);
+    assert!(restarted.is_durable(&remote()));
+}
+
+#[test]
+fn only_a_deliberate_close_of_the_last_connection_ends_a_guest() {
+    let (mut clients, _) = connected(&[remote(), remote()]);
+    clients.disconnect(Time::ZERO, &remote(), true);
+    clients.disconnect(Time::ZERO, &remote(), false);
+    assert_eq!(clients.get(&remote()), Some(disk(1)));
+    clients.connect(&remote(), disk(1));
+    clients.disconnect(Time::ZERO, &remote(), true);
+    assert_eq!((clients.get(&remote()), save(&mut clients)), (None, String::new()));
+}
+
+#[test]
+fn records_of_clients_that_are_gone_are_removed() {
+    let boot = hex::encode(BOOT);
+    let exited = key(ClientId::Process { boot: boot.clone(), pid: u32::MAX, start: 1 });
+    let hidden = key(ClientId::HiddenProcess { boot, uid: 0, inode: 9 });
+    let all = [exited, hidden, remote(), this_process()];
+    let known = |clients: &Clients| all.each_ref().map(|key| clients.get(key).is_some());
+    let (_, text) = connected(&all);
+
+    let mut rebooted = Clients::load(&text, [2; 16]).unwrap();
+    rebooted.maintain(Time::ZERO);
+    assert_eq!(known(&rebooted), [false, false, true, false]);
+
+    let mut restarted = Clients::load(&text, BOOT).unwrap();
+    while restarted.next_wake() < Time::ZERO + Span::secs(UNKNOWN_EXPIRY_SECS) {
+        restarted.maintain(restarted.next_wake());
+    }
+    assert_eq!(known(&restarted), [false, true, true, true]);
+    restarted.maintain(restarted.next_wake());
+    assert_eq!(known(&restarted), [false, false, false, true], "a running process is never forgotten");
+    assert_eq!(save(&mut restarted).lines().count(), 1);
+}
+
+#[test]
+fn client_that_never_closes_its_volumes_displaces_only_its_own_records() {
+    let many: Vec<Key> =
+        (0..=DISCONNECTED_MAX).map(|n| Key { volume: format!("v{n}"), ..remote() }).collect();
+    let all = [vec![this_process()], many].concat();
+    let (mut clients, _) = connected(&all);
+    all.iter().for_each(|key| clients.disconnect(Time::ZERO, key, false));
+    let forgotten: Vec<&Key> = all.iter().filter(|key| clients.get(key).is_none()).collect();
+    assert_eq!(forgotten, [&all[1]]);
+}
