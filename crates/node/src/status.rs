@@ -140,12 +140,15 @@ pub fn describe_refusal(refusal: &MetaRefusal) -> String {
         MetaRefusal::NotReady => "the volume is being created or deleted".into(),
         MetaRefusal::NoSpace => "the drives have too little free capacity".into(),
         MetaRefusal::AttachedElsewhere { name, epoch, live, .. } => {
-            let takeover = if *live { "" } else { ", which is not responding; its session is being taken over" };
+            let takeover =
+                if *live { "" } else { ", which is not responding; its session is being taken over" };
             format!("the volume is attached on node {name} (epoch {}){takeover}", epoch.0)
         }
         MetaRefusal::OldEpoch { epoch } => format!("a newer session exists (epoch {})", epoch.0),
         MetaRefusal::Shrinking { job } => {
-            format!("the volume is being shrunk; run `blockctl job wait {job}` or `blockctl job cancel {job}`")
+            format!(
+                "the volume is being shrunk; run `blockctl job wait {job}` or `blockctl job cancel {job}`"
+            )
         }
         // No node has id 0. It means that the data changed for a reason other than a guest on another node.
         MetaRefusal::Superseded { node: NodeId(0), .. } => {
@@ -154,9 +157,11 @@ pub fn describe_refusal(refusal: &MetaRefusal) -> String {
         MetaRefusal::Superseded { .. } => {
             "a guest on another node has used the volume since it was last attached here".into()
         }
-        MetaRefusal::Frozen => "metad was restored from a backup and is waiting for drives to report on the volume; \
+        MetaRefusal::Frozen => {
+            "metad was restored from a backup and is waiting for drives to report on the volume; \
                                 see `blockctl cluster status`"
-            .into(),
+                .into()
+        }
         MetaRefusal::RolledBack => "the drive was restored from an image or copied".into(),
         MetaRefusal::UnknownNode => "this node is not registered with metad yet".into(),
         MetaRefusal::UnknownDrive => "the drive is not registered with metad".into(),

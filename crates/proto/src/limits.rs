@@ -97,6 +97,9 @@ pub const IDLE_CLOSE_DELAY_MAX: Span = Span::secs(2);
 
 /// The interval between a node's heartbeats to metad.
 pub const HEARTBEAT_INTERVAL: Span = Span::millis(500);
+/// How long after a guest or node has stopped a heartbeat may still arrive that shows it running. Only a later one
+/// proves that a request is blocked for good.
+pub const DISCONNECT_NOTICE_DELAY: Span = Span::millis(300);
 /// metad considers a node dead after this long without a heartbeat.
 pub const NODE_DEAD_TIMEOUT: Span = Span::secs(2);
 /// The default of the cluster setting `down_out`: how long a node is dead before its replicas are rebuilt

@@ -35,8 +35,10 @@ const ZERO_BYTES_MAX: u32 = 1 << 30;
 const COMPARE_BYTES: usize = 8 << 20;
 /// The error code with which metad refuses a snapshot that exceeds the volume's quota.
 const QUOTA_EXCEEDED: u32 = 1602;
-/// The time allowed for the session of a previous, failed import to close.
+/// The time allowed for a closing session to end, such as that of a previous import.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
+/// A session that is not reported as closing after this long is in use.
+const CLOSING_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub fn import(context: &Context, socket: &Path, file: &Path, volume: &str, copies: u32) -> Result<Output> {
     interrupt::install()?;
@@ -211,15 +213,16 @@ impl Import<'_> {
     }
 
     fn wait_until_detached(&self) -> Result<()> {
-        let deadline = Instant::now() + DETACH_TIMEOUT;
+        let start = Instant::now();
         let is_guest = |session: &v1::Session| session.kind() == v1::SessionKind::Guest;
         while let Some(session) = self.cluster.volume(self.volume)?.session.filter(is_guest) {
-            if Instant::now() > deadline {
+            let closing = session.state() == v1::SessionState::Closing;
+            if start.elapsed() > if closing { DETACH_TIMEOUT } else { CLOSING_REPORT_TIMEOUT } {
                 return Err(self
                     .mismatch(format!("it is attached on {}", session.node_name))
                     .fix("detach it"));
             }
-            std::thread::sleep(Duration::from_millis(200));
+            std::thread::sleep(Duration::from_millis(50));
         }
         Ok(())
     }

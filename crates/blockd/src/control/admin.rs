@@ -174,6 +174,7 @@ impl BlockdAdmin for Admin {
         }
         let (member, force) = (self.member.clone(), request.force);
         let added = tokio::task::spawn_blocking(move || {
+            member.mounts.claims().wait_until_released(&path);
             mount::add(&member, &path, options.as_ref(), &force).map_err(|e| refusal(&e))
         });
         let (drive, capacity) = added.await.map_err(|e| RpcStatus::internal(e.to_string()))??;

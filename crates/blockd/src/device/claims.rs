@@ -11,6 +11,10 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// How long a claim may take to be released. This covers four heartbeats.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The device number of a block device, or the file system and inode of a file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -68,6 +72,16 @@ impl Claims {
         }
         claimed.insert(identity, Claimed { path: path.into(), drive: None });
         Ok(Claim { identity, claimed: self.0.clone() })
+    }
+
+    /// Waits briefly while the drive at `path` is claimed. A drive that was just removed from the cluster is released
+    /// only after the node's next heartbeat.
+    pub fn wait_until_released(&self, path: &Path) {
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        while matches!(self.claim(path), Err(DeviceError::AlreadyClaimed { .. })) && Instant::now() < deadline
+        {
+            std::thread::sleep(Duration::from_millis(20));
+        }
     }
 
     /// Returns all current claims.

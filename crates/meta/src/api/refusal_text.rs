@@ -335,7 +335,9 @@ impl AdminRefusal {
             AdminRefusal::ReadmitWhileUp { .. } => {
                 "stop blockd on that host, or give the new host another name".into()
             }
-            AdminRefusal::NodeUp { .. } => "stop blockd on the node, then remove the node".into(),
+            AdminRefusal::NodeUp { .. } => {
+                "stop blockd on the node, and remove the node once it is marked down".into()
+            }
             AdminRefusal::DriveOnOtherNode { .. } => {
                 "return the drive to that node, or reformat it with --force".into()
             }

@@ -11,12 +11,14 @@
 //! | `planner` | placement, healing, draining and balancing |
 //! | `snapshot`, `clone`, `space` | requests that take several steps |
 //! | `consolidate` | freeing the hidden layers that rollbacks leave behind |
+//! | `closing` | requests that wait for a guest or node that has just stopped |
 //! | `policy`, `trash` | actions triggered by the wall clock |
 //! | `recovery` | requesting drive inventories after a metadata restore |
 //! | `status` | read-only views and health checks |
 
 mod clocks;
 mod clone;
+mod closing;
 mod consolidate;
 mod corruption;
 mod dry_run;

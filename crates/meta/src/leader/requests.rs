@@ -9,6 +9,7 @@ use crate::api::answer::Response;
 use crate::api::command::{Op, Plan, Replacement};
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::{check_chunk_shift, check_copies, check_name, check_size};
+use crate::leader::closing::Arrival;
 use crate::leader::planner::placement::{Candidate, Placer};
 use crate::leader::service::{Service, Token};
 use crate::state::MetaState;
@@ -75,9 +76,11 @@ impl Service {
                 self.respond_to_node(token, response);
             }
             MetaRequest::Attach { request, volume, node, process, kind, force, resume_epoch: after } => {
-                let holder_unreachable = self.is_holder_unreachable(state, state.resolve(&volume));
+                let branch = state.resolve(&volume);
+                let holder_unreachable = self.is_holder_unreachable(state, branch);
+                let guest_seen = branch.and_then(|branch| self.guest_last_seen(state, branch));
                 let op = Op::Attach { volume, node, process, kind, force, holder_unreachable, after };
-                self.propose_for_node(token, Some(request), op);
+                self.propose_attach(token, request, op, guest_seen.map(|at| self.now.since(at)));
             }
             MetaRequest::Propose { branch, epoch, changes } => {
                 self.propose_for_node(token, None, Op::Propose { branch, epoch, changes });
@@ -215,19 +218,15 @@ impl Service {
             .collect()
     }
 
-    pub(crate) fn admin_request(
-        &mut self,
-        state: &MetaState,
-        token: Token,
-        id: Option<RequestId>,
-        request: AdminRequest,
-    ) {
+    pub(crate) fn admin_request(&mut self, state: &MetaState, arrival: Arrival) {
+        let (token, id) = (arrival.token, arrival.id);
         if !self.leader {
             return self.respond_not_leader(token);
         }
         if let Some(Response::Admin(response)) = id.and_then(|id| state.cached_response(id)) {
             return self.on_admin_result(state, token, response);
         }
+        let Some(Arrival { request, .. }) = self.delay_while_closing(state, arrival) else { return };
         if let AdminRequest::SnapshotCreate { .. } = request {
             return self.snapshot_request(state, token, id, request);
         }

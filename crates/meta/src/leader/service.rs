@@ -18,6 +18,7 @@ use crate::api::command::{Command, Op};
 use crate::api::refusal::AdminRefusal;
 use crate::leader::clocks::Clocks;
 use crate::leader::clone::CloneTracker;
+use crate::leader::closing::{Arrival, DelayedRequests};
 use crate::leader::consolidate::Consolidations;
 use crate::leader::dry_run::DryRuns;
 use crate::leader::liveness::Liveness;
@@ -32,8 +33,8 @@ use crate::leader::trash::TrashTimer;
 use crate::leader::watch::Watch;
 use crate::state::MetaState;
 use crate::state::model::PolicyId;
-use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
-use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Time};
+use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
+use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Identifies a request that awaits a response. The I/O layer chooses the value.
@@ -159,6 +160,8 @@ pub enum ServiceEffect {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Waiter {
     Node(Token),
+    /// A node that wants to attach, and for how long the volume's current guest had not been seen by then.
+    Attach(Token, Option<Span>),
     Admin(Token),
     /// The leader proposed the command on its own initiative.
     Internal,
@@ -189,6 +192,7 @@ pub struct Service {
     pub(crate) clones: CloneTracker,
     pub(crate) dry_runs: DryRuns,
     pub(crate) consolidations: Consolidations,
+    pub(crate) delayed: DelayedRequests,
     pub(crate) trash_timer: TrashTimer,
     pub(crate) runs: PolicyScheduler,
     pub(crate) clocks: Clocks,
@@ -238,10 +242,12 @@ impl Service {
         self.notice_own_stall(state, before);
         match event {
             ServiceEvent::Node { from, token, request } => self.node_request(state, from, token, request),
-            ServiceEvent::Admin { token, id, request } => self.admin_request(state, token, id, request),
             ServiceEvent::DryRun { token, run, id, request } => {
                 self.dry_runs.begin(token, run, id);
-                self.admin_request(state, token, None, request);
+                self.admin_request(state, Arrival { token, id: None, request, at: self.now });
+            }
+            ServiceEvent::Admin { token, id, request } => {
+                self.admin_request(state, Arrival { token, id, request, at: self.now });
             }
             ServiceEvent::Applied { proposal, response, .. } => self.applied(state, proposal, response),
             ServiceEvent::ProposalFailed { proposal } => self.failed(proposal),
@@ -265,6 +271,7 @@ impl Service {
                 self.internal.clear();
                 self.abandon_seals();
                 self.abandon_clones();
+                self.maintain_delayed(state);
             }
             ServiceEvent::WatchOpened { node, process } => {
                 self.watch.open(node, process);
@@ -302,6 +309,7 @@ impl Service {
             .next_wake()
             .min(self.clones.next_wake())
             .min(self.consolidations.next_wake())
+            .min(self.delayed.next_wake())
             .min(self.trash_timer.next_wake())
             .min(self.runs.next_wake())
             .min(self.spaces.next_wake())
@@ -320,6 +328,7 @@ impl Service {
             return;
         }
         self.maintain_liveness(state);
+        self.maintain_delayed(state);
         self.maintain_seals(state);
         self.maintain_clones(state);
         self.maintain_consolidations(state);
@@ -350,6 +359,15 @@ impl Service {
     pub(crate) fn propose_for_node(&mut self, token: Token, request: Option<RequestId>, op: Op) {
         self.submit(Waiter::Node(token), request, op);
     }
+    pub(crate) fn propose_attach(
+        &mut self,
+        token: Token,
+        request: RequestId,
+        op: Op,
+        guest_age: Option<Span>,
+    ) {
+        self.submit(Waiter::Attach(token, guest_age), Some(request), op);
+    }
     pub(crate) fn propose_for_admin(&mut self, token: Token, request: Option<RequestId>, op: Op) -> Proposal {
         self.submit(Waiter::Admin(token), request, op)
     }
@@ -377,6 +395,15 @@ impl Service {
         }
         match (self.pending.remove(&proposal), response) {
             (Some(Waiter::Node(token)), Response::Node(response)) => self.respond_to_node(token, response),
+            (Some(Waiter::Attach(token, age)), Response::Node(mut response)) => {
+                // Heartbeats are not part of the replicated state, so only the leader can add this.
+                if let MetaResponse::Refused(MetaRefusal::AttachedElsewhere { in_use_ms_ago, .. }) =
+                    &mut response
+                {
+                    *in_use_ms_ago = age.map(Span::as_millis);
+                }
+                self.respond_to_node(token, response);
+            }
             (Some(Waiter::Node(token)), Response::Internal(_)) => {
                 self.respond_to_node(token, MetaResponse::Ok)
             }
@@ -389,7 +416,9 @@ impl Service {
                 // not fit.
                 debug_assert!(!matches!(response, Response::Internal(_)), "internal response for {waiter:?}");
                 match waiter {
-                    Waiter::Node(token) => self.respond_to_node(token, MetaResponse::Unavailable),
+                    Waiter::Node(token) | Waiter::Attach(token, _) => {
+                        self.respond_to_node(token, MetaResponse::Unavailable)
+                    }
                     Waiter::Admin(token) => self.respond_to_admin(token, Err(AdminRefusal::OutcomeUnknown)),
                     Waiter::Internal => {}
                 }
@@ -402,7 +431,9 @@ impl Service {
         self.internal.remove(&proposal);
         self.seals.ended(proposal);
         match self.pending.remove(&proposal) {
-            Some(Waiter::Node(token)) => self.respond_to_node(token, MetaResponse::Unavailable),
+            Some(Waiter::Node(token) | Waiter::Attach(token, _)) => {
+                self.respond_to_node(token, MetaResponse::Unavailable)
+            }
             Some(Waiter::Admin(token)) => self.respond_to_admin(token, Err(AdminRefusal::OutcomeUnknown)),
             Some(Waiter::Internal) | None => {}
         }

@@ -13,12 +13,11 @@ use crate::event::ExportError;
 use crate::metad::{Purpose, RESEND_INTERVAL, RETRY_INTERVAL};
 use crate::status::{PendingAttachment, describe_refusal};
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, VolumeRef};
+use proto::limits::DISCONNECT_NOTICE_DELAY;
 use proto::{Epoch, NodeId, RequestId, Span, Time};
 
-/// How long an export waits for a live session on another node to close before it is refused. That session's last
-/// client may have just disconnected.
-const HOLDER_CLOSE_TIMEOUT: Span = Span::secs(3);
-/// The retry interval during that wait.
+/// The retry interval while a live session on another node may be closing, because its last client has just
+/// disconnected.
 const HOLDER_POLL_INTERVAL: Span = Span::millis(40);
 
 /// The state of an attachment that is waiting for metad.
@@ -27,6 +26,8 @@ pub(super) struct Attaching {
     request_id: RequestId,
     /// The volume and previous epoch sent under `request_id`. Resends must repeat them unchanged.
     target: Option<(VolumeRef, Option<Epoch>)>,
+    /// When `target` was first sent.
+    first_sent: Time,
     /// The token of the latest unanswered request.
     token: Option<u64>,
     send_at: Time,
@@ -58,6 +59,7 @@ impl Attaching {
         Attaching {
             request_id: cx.metad.new_request_id(),
             target: None,
+            first_sent: cx.now,
             token: None,
             send_at: cx.now,
             since: cx.now,
@@ -98,6 +100,12 @@ impl Attaching {
         self.refusal.as_ref().map_or(ExportError::MetadUnavailable, ExportError::from_refusal)
     }
 
+    /// Returns whether a heartbeat that was `age` old when the current request was sent describes the time after this
+    /// attachment began to wait.
+    fn was_waiting_by(&self, age: Span) -> bool {
+        self.since + DISCONNECT_NOTICE_DELAY + age <= self.first_sent
+    }
+
     fn on_refused(&mut self, cx: &mut Context, refusal: &MetaRefusal) -> AfterRefusal {
         self.request_id = cx.metad.new_request_id();
         self.refusal = Some(refusal.clone());
@@ -111,8 +119,8 @@ impl Attaching {
             MetaRefusal::Superseded { .. } => AfterRefusal::BreakExports,
             MetaRefusal::NoSuchVolume if by_branch => AfterRefusal::BreakExports,
             MetaRefusal::AttachedElsewhere { .. } if self.resuming => AfterRefusal::GiveUp,
-            MetaRefusal::AttachedElsewhere { live: true, .. }
-                if cx.now.since(self.since) < HOLDER_CLOSE_TIMEOUT =>
+            MetaRefusal::AttachedElsewhere { live: true, in_use_ms_ago, .. }
+                if !in_use_ms_ago.is_some_and(|age| self.was_waiting_by(Span::millis(age))) =>
             {
                 self.send_at = cx.now + HOLDER_POLL_INTERVAL;
                 AfterRefusal::Retry
@@ -149,6 +157,9 @@ impl Attachment {
         let request = if let Some((volume, snapshot)) = snapshot {
             MetaRequest::Snapshot { volume, snapshot }
         } else {
+            if attaching.target.is_none() {
+                attaching.first_sent = cx.now;
+            }
             let target = attaching.target.get_or_insert_with(|| match resumed {
                 Some((branch, epoch)) => (VolumeRef::Branch(branch), Some(epoch)),
                 None => (self.volume.clone(), None),

@@ -219,6 +219,9 @@ impl Attachments {
         };
         let deadline = cx.now + EXPORT_OPEN_TIMEOUT;
         let attachment = self.add_exports(id, [(export, Export::Waiting { deadline, resumes })]);
+        if attachment.idle_since.is_some() {
+            cx.metad.expedite_heartbeat(cx.now);
+        }
         if attachment.requests.abandoned_writes() == 0 {
             attachment.idle_since = None;
         }
@@ -282,6 +285,7 @@ impl Attachments {
         attachment.exports.remove(&export);
         if !attachment.has_open_exports() && attachment.kind == SessionKind::Guest {
             attachment.idle_since = Some(cx.now);
+            cx.metad.expedite_heartbeat(cx.now);
         }
         for request in attachment.requests.take_queued_of(export) {
             cx.complete(&request, Err(GuestError::SessionClosed));

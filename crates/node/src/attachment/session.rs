@@ -7,12 +7,14 @@
 use super::attach::Attaching;
 use super::exports::{self, Export};
 use super::requests::PendingRequest;
-use super::{Attachment, AttachmentId, Attachments, Context, Instance, Phase};
+use super::{Attachment, AttachmentId, Attachments, Context, Instance, Phase, Verifications};
 use crate::event::{ExportInfo, Notice, ResumePoint};
 use crate::metad::Purpose;
 use crate::outbox::{Outbox, Task};
 use crate::peer::{Endpoint, Leases};
-use proto::control::{Attached, MetaRequest, SessionKind, SnapshotInfo, VolumeRef};
+use proto::control::{
+    Attached, MetaRequest, SessionKind, SessionState, SessionStatus, SnapshotInfo, VolumeRef,
+};
 use proto::handshake::Negotiated;
 use proto::message::{Reply, ReplyFrame};
 use proto::{BranchId, Epoch, ExportId, Geometry, Level, NodeId, RequestId, Time};
@@ -168,6 +170,21 @@ impl Attachments {
     /// Returns all sessions, including those that are recovering or closing.
     pub fn sessions(&self) -> impl Iterator<Item = &Session> {
         self.local_sessions().map(|local| &local.session)
+    }
+
+    /// Describes the sessions for a heartbeat. A guest session without exports counts as closing already, so that
+    /// metad delays the requests that it blocks instead of refusing them.
+    pub fn heartbeat_statuses(&self, verifications: &Verifications) -> Vec<SessionStatus> {
+        let status = |attachment: &Attachment| {
+            let local = attachment.session()?;
+            let mut status = local.session.status();
+            let unused = attachment.kind == SessionKind::Guest && attachment.exports.is_empty();
+            if unused && !verifications.is_running(local.branch) {
+                status.state = SessionState::Closing;
+            }
+            Some(status)
+        };
+        self.all.values().filter_map(status).collect()
     }
 
     /// Returns the session of `branch` and the epoch that it was started with.

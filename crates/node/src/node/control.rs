@@ -5,7 +5,7 @@ use crate::metad::Purpose;
 use crate::outbox::Task;
 use proto::Time;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
-use volume::{ReaderEvent, Session};
+use volume::ReaderEvent;
 
 impl Node {
     pub(super) fn send_heartbeat(&mut self, now: Time) {
@@ -14,7 +14,7 @@ impl Node {
             process: self.params.process,
             drives: self.drives.heartbeat_statuses(),
             reachable: self.links.reachable_peers(),
-            sessions: self.attachments.sessions().map(Session::status).collect(),
+            sessions: self.attachments.heartbeat_statuses(&self.verifications),
         });
     }
 

@@ -15,8 +15,27 @@ fn volume_is_created_written_and_read() {
 }
 
 #[test]
+fn open_elsewhere_is_refused_promptly_but_waits_for_a_session_that_is_closing() {
+    let (mut cluster, _) = with_guest(4, 1);
+    cluster.run(Span::secs(1));
+    cluster.request_open(4, 2, "v");
+    cluster.wait_for(Span::secs(1), |cluster| cluster.is_refused(2));
+    // The guest is killed while a write is stuck, so its session needs seconds to close.
+    cluster.host(3).paused = true;
+    cluster.submit_write(1, 1, 0, &[1; 4096]);
+    cluster.run(Span::millis(20));
+    cluster.close(1, 1);
+    cluster.request_open(4, 3, "v");
+    assert!(!cluster.run_until(Span::millis(1500), |cluster| cluster.is_open(3) || cluster.is_refused(3)));
+    cluster.host(3).paused = false;
+    cluster.wait_for(Span::secs(4), |cluster| cluster.is_open(3));
+}
+
+#[test]
 fn attached_volume_is_refused_elsewhere_unless_forced() {
     let (mut cluster, _) = with_guest(3, 1);
+    // A node that has just started delays every takeover.
+    cluster.run(Span::secs(3));
     let mut load = Load::start(&mut cluster, 1, 1, 500, Span::millis(600));
     cluster.request_open(2, 2, "v");
     cluster.wait_for(Span::secs(5), |cluster| cluster.is_refused(2));
@@ -167,11 +186,11 @@ fn export_opened_during_a_close_waits_for_the_next_session() {
 fn pending_attachment_is_listed_with_its_reason() {
     let (mut cluster, _) = with_guest(3, 1);
     cluster.request_open(2, 2, "v");
-    cluster.run(Span::secs(1));
+    cluster.run(Span::millis(250));
     let waiting = cluster.node(2).pending_attachments();
     let [attachment] = &waiting[..] else { panic!("{waiting:?}") };
     assert_eq!((&*attachment.volume, attachment.exports, attachment.queued_requests), ("v", 1, 0));
     assert!(attachment.reason.contains("the volume is attached on node n1 (epoch "), "{}", attachment.reason);
-    assert!(cluster.now.since(attachment.since) >= Span::millis(900));
+    assert!(cluster.now.since(attachment.since) >= Span::millis(200));
     assert!(cluster.node(1).pending_attachments().is_empty());
 }

@@ -247,7 +247,8 @@ pub enum SessionState {
     Opening,
     /// The session accepts I/O.
     Serving,
-    /// The session is draining and detaching.
+    /// The session is draining and detaching. A heartbeat also reports this for a session that is about to, because
+    /// its last client has disconnected.
     Closing,
 }
 
@@ -613,6 +614,8 @@ pub enum MetaRefusal {
         epoch: Epoch,
         /// Whether metad is receiving heartbeats from that node.
         live: bool,
+        /// The age in milliseconds of that node's latest heartbeat, if it showed the session to have clients.
+        in_use_ms_ago: Option<u64>,
     },
     /// A newer session exists, so the sender is fenced.
     OldEpoch {

@@ -205,6 +205,7 @@ impl MetaState {
             name: self.node_name(node),
             epoch: row.epoch,
             live,
+            in_use_ms_ago: None,
         };
         if row.guest().is_none() {
             // During a live migration, the volume is reserved for the handover target.

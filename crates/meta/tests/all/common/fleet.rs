@@ -33,6 +33,8 @@ pub struct FakeSession {
     pub views: BranchViews,
     pub job: Option<JobAssignment>,
     pub size: u64,
+    /// The phase that heartbeats report.
+    pub state: SessionState,
 }
 
 /// A node with one drive.
@@ -297,6 +299,19 @@ impl Fleet {
         self.admin_responses.remove(&token).expect("answered at once").expect("this is the leader")
     }
 
+    /// Runs until the request with this token has a response, and returns it.
+    pub fn response(&mut self, token: Token, secs: u64) -> Result<AdminResponse, AdminRefusal> {
+        self.until("answered", secs, |fleet| fleet.admin_responses.contains_key(&token));
+        self.admin_responses.remove(&token).expect("answered").expect("this is the leader")
+    }
+
+    /// Like [`Fleet::admin`], for a request that waits for the next heartbeats.
+    pub fn admin_delayed(&mut self, request: AdminRequest) -> Result<AdminResponse, AdminRefusal> {
+        self.request += 1;
+        let token = self.submit(self.request, request);
+        self.response(token, 2)
+    }
+
     /// Submits a request from node `from`.
     pub fn send(&mut self, from: NodeId, purpose: Purpose, request: MetaRequest) -> Token {
         let token = self.next_token();
@@ -408,6 +423,7 @@ impl Fleet {
             views: a.views.clone(),
             job: a.job,
             size: a.geometry.size,
+            state: SessionState::Serving,
         };
         self.nodes.get_mut(&id).expect("a known node").sessions.insert(a.branch, session);
         if let Some(placement) = a.placement {
@@ -618,7 +634,7 @@ impl Fleet {
             branch: *b,
             epoch: s.epoch,
             kind: s.kind,
-            state: SessionState::Serving,
+            state: s.state,
             generation: s.views.sealing.map_or(s.views.head, |seal| seal.generation),
             resync_left: 1 << 20,
             resync_moved: self.moved,

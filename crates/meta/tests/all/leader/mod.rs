@@ -1,5 +1,6 @@
 //! Tests of the leader service, which run it against the fake nodes of a `Fleet`.
 
+mod closing;
 mod copies;
 mod corruption;
 mod drain_and_balance;

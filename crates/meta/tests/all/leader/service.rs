@@ -119,13 +119,21 @@ fn a_failed_drive_is_down_and_comes_back() {
 #[test]
 fn an_attach_is_refused_until_the_holder_is_unreachable() {
     let (mut fleet, branch) = Fleet::with_guest(5, 16);
-    let held = |live| {
-        let (node, name) = (NodeId(1), "node-1".into());
-        Some(MetaRefusal::AttachedElsewhere { node, name, epoch: Epoch(2), live })
+    fleet.run(HEARTBEAT_INTERVAL);
+    let held = |refusal| match refusal {
+        Some(MetaRefusal::AttachedElsewhere { node, name, epoch, live, in_use_ms_ago }) => {
+            assert!(
+                in_use_ms_ago.is_some_and(|age| age <= HEARTBEAT_INTERVAL.as_millis()),
+                "{in_use_ms_ago:?}"
+            );
+            Some((node, name, epoch, live))
+        }
+        _ => None,
     };
-    assert_eq!(fleet.try_guest(2, branch), held(true));
+    let live_holder = Some((NodeId(1), "node-1".to_owned(), Epoch(2), true));
+    assert_eq!(held(fleet.try_guest(2, branch)), live_holder);
     fleet.kill(1);
-    assert_eq!(fleet.try_guest(2, branch), held(true), "the failure is not detected yet");
+    assert_eq!(held(fleet.try_guest(2, branch)), live_holder, "the failure is not detected yet");
     let took = fleet.until("down", 5, |fleet| fleet.state.node_down(NodeId(1)));
     assert!(took < Span::secs(3));
     assert_eq!(fleet.try_guest(2, branch), None);

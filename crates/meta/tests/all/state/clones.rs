@@ -396,7 +396,7 @@ fn a_clone_whose_source_cannot_be_sealed_is_refused() {
 fn a_rollback_takes_a_safety_snapshot_and_new_snapshots_read_through_the_old_branch() {
     let (mut fleet, branch) = Fleet::with_guest(3, 40);
     snapshot(&mut fleet, 900, "a");
-    assert!(matches!(fleet.admin(rollback_request(Some(1))), Err(AdminRefusal::InUse { .. })));
+    assert!(matches!(fleet.admin_delayed(rollback_request(Some(1))), Err(AdminRefusal::InUse { .. })));
     assert_eq!(fleet.state.snapshots().len(), 1, "the refusal leaves no safety snapshot");
     // After an unclean detach, both the safety snapshot and the old branch need a maintenance session.
     fleet.kill(1);

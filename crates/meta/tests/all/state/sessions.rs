@@ -20,7 +20,13 @@ fn a_guest_holds_its_volume_until_it_is_dead() {
     assert_eq!((attachment.epoch, attachment.clean, attachment.down.clone()), (Epoch(2), true, vec![]));
     let held = |epoch, live| {
         let (node, name) = (NodeId(1), "node-1".into());
-        MetaResponse::Refused(MetaRefusal::AttachedElsewhere { node, name, epoch: Epoch(epoch), live })
+        MetaResponse::Refused(MetaRefusal::AttachedElsewhere {
+            node,
+            name,
+            epoch: Epoch(epoch),
+            live,
+            in_use_ms_ago: None,
+        })
     };
     assert_eq!(world.attach(branch, 2, guest), held(2, true));
     let again = world.attached(branch, 1, guest);
