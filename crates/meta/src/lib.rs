@@ -36,7 +36,7 @@ pub mod bugs;
 mod leader;
 pub mod state;
 
-pub use api::{admin, answer, command, refusal, validate, view};
+pub use api::{admin, answer, command, refusal, stale, validate, view};
 pub use leader::{planner::placement, service};
 pub use state::{apply::policy, chunks, event, model, recovery, rows, settings};
 

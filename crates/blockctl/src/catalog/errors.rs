@@ -45,7 +45,8 @@ pub const ERRORS: &[Entry] = entries! {
     E1009 "Outcome unknown after a leader change"
 
     /// Removing it would reduce redundancy. Run `blockctl node drain` or `blockctl drive drain`, wait
-    /// for the job to finish, and then remove it.
+    /// for the job to finish, and then remove it. If a dead node or drive holds the last in-sync replicas
+    /// of a volume, the job cannot finish before `blockctl volume accept-stale` has given them up.
     E1101 "Node or drive still holds replicas"
 
     /// Only a drained drive can be removed. Run `blockctl drive drain DRIVE` first.
@@ -54,7 +55,8 @@ pub const ERRORS: &[Entry] = entries! {
     /// Guests on this node are using volumes. Stop the guests or migrate them to another node first.
     E1103 "Node still has attached volumes"
 
-    /// A running node cannot be removed. Stop its blockd, and then remove the node.
+    /// A running node cannot be removed. Stop its blockd, and then remove the node. The command waits up
+    /// to 4 seconds for the node to be marked down. If the setting `node_dead` is longer, run it again.
     E1104 "Node is still running"
 
     /// A drive cannot move between nodes. Return it to its original node, or reformat it with
@@ -112,8 +114,8 @@ pub const ERRORS: &[Entry] = entries! {
     /// blockd also logs this code when it fails an export because the volume may no longer hold the
     /// data that the guest expects. That happens if another node attached the volume while this node
     /// was stopped or cut off from the network, if the volume was deleted, or if unflushed writes were
-    /// given up. The guest then gets I/O errors until it disconnects. Make sure that no other guest
-    /// uses the volume, and restart this guest.
+    /// given up. The guest then gets I/O errors, even if it reconnects, until it closes the volume or
+    /// exits. Make sure that no other guest uses the volume, and restart this guest.
     E1203 "Volume is attached"
 
     /// The volume's replicas are still being created, or no node has opened a session for it yet. Wait
@@ -181,6 +183,22 @@ pub const ERRORS: &[Entry] = entries! {
     /// reduce the clone's redundancy. Flatten the clones that the message names, or lower their number
     /// of copies first. A clone in the trash counts until it is purged.
     E1252 "Clones need more copies"
+
+    /// `blockctl volume accept-stale` only applies to chunks whose in-sync replicas are all on drives
+    /// that are marked down. `blockctl volume show VOLUME` shows the state of the replicas. If a clone
+    /// waits for lost data of its parent, run the command on the parent, which the error names.
+    E1260 "No replicas are lost"
+
+    /// A drive with an in-sync replica is marked down, but there are signs that it is running. It may
+    /// have the newest data, and may even serve a guest. Wait for it to come up, or repair its node's
+    /// network. If it is really lost, power off its node. After a change of the metad leader, run the
+    /// command again a few seconds later.
+    E1261 "An in-sync replica may still be reachable"
+
+    /// A chunk has lost all its in-sync replicas, and no replica that was in-sync earlier is on a drive
+    /// that is up. If the error names a node, start it. Otherwise the chunk's data is gone. Copy the
+    /// other chunks with `blockctl volume salvage`, and then delete the volume.
+    E1262 "No stale replica to accept"
 
     /// `blockctl volume migrate --cancel` withdraws a permission that the target has not used yet.
     /// `blockctl volume show VOLUME` shows such a permission. Once the target has opened the volume,

@@ -103,6 +103,7 @@ pub const HEALTH: &[Entry] = entries! {
     VOLUME_SINGLE_COPY "Volumes run on a single copy"
 
     /// Some chunks have no in-sync replica on a running node, so reads and writes to them block. Start
-    /// the nodes that are down.
+    /// the nodes that are down. If their drives are lost for good, `blockctl volume accept-stale VOLUME
+    /// --dry-run` shows whether outdated replicas exist, and what they lack.
     VOLUME_UNAVAILABLE "Data is unavailable"
 };

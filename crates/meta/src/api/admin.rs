@@ -1,5 +1,6 @@
 //! Administrative requests and their responses. The I/O layer translates them to and from gRPC.
 
+use crate::api::stale::StalePlan;
 use crate::api::view::{
     ClusterView, DriveView, EventView, FoundView, JobView, NodeView, OrphanView, PolicyView, SnapshotView,
     SpaceView, StopImpactView, TrashView, VolumeListEntry, VolumeView, WaitFor,
@@ -157,6 +158,15 @@ pub enum AdminRequest {
     /// Lets a volume be served without the writes that were unflushed at a power failure. For use when the
     /// replicas that may have those writes will not return.
     VolumeAcceptLoss { name: String, reason: String },
+    /// Describes what `VolumeAcceptStale` would give up. Changes nothing.
+    VolumeStalePlan { name: String },
+    /// Makes the most recent stale replica in-sync for each chunk whose in-sync replicas are all lost.
+    VolumeAcceptStale {
+        name: String,
+        /// The fingerprint of the plan that the administrator has confirmed.
+        fingerprint: u64,
+        reason: String,
+    },
     /// Compares all replicas of a volume. If it has no session, one is assigned and the client must retry.
     VolumeVerify { name: String, request: RequestId },
     /// Starts measuring a volume's space usage, or returns the progress of the measurement `request`.
@@ -277,6 +287,8 @@ pub enum AdminResponse {
     Volume(Box<VolumeView>),
     /// Whether the condition of a `VolumeWait`, `VolumeReconnect` or `VolumeMigrate` request holds.
     ConditionMet(bool),
+    /// The consequences of accepting a volume's stale replicas.
+    StalePlan(Box<StalePlan>),
     /// The node whose session runs the requested verification.
     Verifying { node: NodeId },
     /// The progress or result of a space measurement.

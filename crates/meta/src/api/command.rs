@@ -406,6 +406,9 @@ pub enum Op {
     /// Allows the next sessions of these branches of a volume to open even if unflushed writes were lost in a
     /// power failure.
     LossAccept { volume: VolumeId, reason: String, branches: Vec<BranchId> },
+    /// Makes the most recent stale replica in-sync for each chunk of the volume whose in-sync replicas are all
+    /// down. `fingerprint` is that of the [`StalePlan`](crate::stale::StalePlan) which the administrator confirmed.
+    StaleAccept { volume: VolumeId, fingerprint: u64, reason: String },
     /// Withdraws an accepted loss once a session is serving, so that it does not apply to later sessions.
     LossAcceptanceExpired { branch: BranchId, epoch: Epoch },
     /// Reports that everything up to this generation is drained and flushed, after its seal was aborted.
@@ -455,7 +458,7 @@ impl Op {
             Op::CorruptionReported { .. } | Op::SettingSet { setting: Setting::Scrub(_) } => 11,
             // Since format 13, `Place` can reassign existing members, and `Adopt` always skips generations.
             Op::Place { .. } | Op::Adopt { .. } => 13,
-            Op::Inventory { .. } | Op::NodeReadmit { .. } => 19,
+            Op::Inventory { .. } | Op::NodeReadmit { .. } | Op::StaleAccept { .. } => 19,
             Op::Discard { .. } | Op::DriveLost { .. } | Op::NodeRejoin { .. } => 11,
             Op::LossAcceptanceExpired { .. } => 12,
             // Since format 17 the command lists the branches.

@@ -9,6 +9,7 @@ pub mod answer;
 pub mod command;
 pub mod refusal;
 pub(crate) mod refusal_text;
+pub mod stale;
 pub mod validate;
 pub mod view;
 

@@ -4,7 +4,7 @@
 //! cause and a remedy. The texts are in `refusal_text.rs`, and `docs/reference/errors.md` lists the codes.
 
 use crate::api::validate::NameError;
-use proto::{BranchId, ClusterId, DriveId, Epoch, NodeId, VolumeId, exit};
+use proto::{BranchId, ChunkIndex, ClusterId, DriveId, Epoch, NodeId, VolumeId, exit};
 use serde::{Deserialize, Serialize};
 
 /// The kind of object that a refusal is about.
@@ -168,6 +168,13 @@ pub enum AdminRefusal {
     NothingInDoubt { name: String },
     /// The volume has no migration permit to withdraw.
     NoMigration { name: String },
+    /// Every chunk has an in-sync replica on a drive that is up. `parent` names a volume from which this one
+    /// inherits data, and for which that is not so.
+    NothingLost { name: String, parent: Option<String> },
+    /// A drive with an in-sync replica is marked down, but may be running.
+    ReplicaMayBeReachable { name: String, drive: DriveId, node: String },
+    /// A lost chunk has no stale replica to accept. `stale_on` names a node that has one on a drive that is down.
+    NoStaleReplica { name: String, chunk: ChunkIndex, stale_on: Option<String> },
     /// The volume cannot be flattened because it has no parent link.
     NotAClone { name: String },
     /// The job cannot be cancelled because it has ended.
@@ -247,6 +254,9 @@ impl AdminRefusal {
             AdminRefusal::NoMigration { .. } => 1284,
             AdminRefusal::NotAClone { .. } => 1502,
             AdminRefusal::NothingInDoubt { .. } => 1218,
+            AdminRefusal::NothingLost { .. } => 1260,
+            AdminRefusal::ReplicaMayBeReachable { .. } => 1261,
+            AdminRefusal::NoStaleReplica { .. } => 1262,
             AdminRefusal::JobFinished { .. } => 1503,
             AdminRefusal::RestoreNameTaken { .. } => 1504,
             AdminRefusal::AmbiguousTrashed { .. } => 1505,
@@ -317,6 +327,9 @@ impl AdminRefusal {
             | AdminRefusal::NoMigration { .. }
             | AdminRefusal::NotAClone { .. }
             | AdminRefusal::NothingInDoubt { .. }
+            | AdminRefusal::NothingLost { .. }
+            | AdminRefusal::ReplicaMayBeReachable { .. }
+            | AdminRefusal::NoStaleReplica { .. }
             | AdminRefusal::JobFinished { .. }
             | AdminRefusal::ShrinkClone { .. }
             | AdminRefusal::Frozen { .. }

@@ -87,6 +87,15 @@ impl AdminRefusal {
             }
             AdminRefusal::NothingInDoubt { name } => format!("Volume {name} has no data loss to accept"),
             AdminRefusal::NoMigration { name } => format!("Volume {name} has no pending migration"),
+            AdminRefusal::NothingLost { name, .. } => {
+                format!("Volume {name} has not lost its in-sync replicas")
+            }
+            AdminRefusal::ReplicaMayBeReachable { name, node, .. } => {
+                format!("An in-sync replica of volume {name} may still be reachable on node {node}")
+            }
+            AdminRefusal::NoStaleReplica { name, chunk, .. } => {
+                format!("Chunk {} of volume {name} has no stale replica to accept", chunk.0)
+            }
             AdminRefusal::NotAClone { name } => format!("Volume {name} has no parent"),
             AdminRefusal::JobFinished { name, state } => format!("Job {name} has already ended ({state})"),
             AdminRefusal::PolicyConflict { policy, name, needs, max } => {
@@ -172,7 +181,11 @@ impl AdminRefusal {
             AdminRefusal::OutcomeUnknown => {
                 "the metad leader changed while the request was in progress".into()
             }
-            AdminRefusal::HoldsReplicas { .. } => "removing it would reduce redundancy".into(),
+            AdminRefusal::HoldsReplicas { .. } => {
+                "removing it would reduce redundancy; a volume's last in-sync replicas can only be given up with \
+                 blockctl volume accept-stale"
+                    .into()
+            }
             AdminRefusal::NotDrained { .. } => "it must be drained first".into(),
             AdminRefusal::HoldsSessions { .. } => "volumes are attached on the node".into(),
             AdminRefusal::ReadmitWhileUp { address, .. } => {
@@ -234,6 +247,20 @@ impl AdminRefusal {
                 "none was permitted, the permission has expired, or the target has already opened the volume"
                     .into()
             }
+            AdminRefusal::NothingLost { parent: None, .. } => {
+                "every chunk has an in-sync replica on a drive that is not marked down".into()
+            }
+            AdminRefusal::NothingLost { parent: Some(parent), .. } => {
+                format!("the lost replicas belong to volume {parent}, from which it inherits data")
+            }
+            AdminRefusal::ReplicaMayBeReachable { drive, .. } => format!(
+                "drive {drive} is marked down, but its node reports it, other nodes reach that node, or the metad \
+                 leader has only just started listening"
+            ),
+            AdminRefusal::NoStaleReplica { stale_on: Some(node), .. } => {
+                format!("its stale replica on node {node} is down too")
+            }
+            AdminRefusal::NoStaleReplica { .. } => "none of its remaining replicas has ever been complete".into(),
             AdminRefusal::NotAClone { .. } => "it is not a clone, or it has been flattened".into(),
             AdminRefusal::JobFinished { .. } => "only a running job can be cancelled".into(),
             AdminRefusal::PolicyConflict { .. } => {
@@ -351,7 +378,8 @@ impl AdminRefusal {
             }
             AdminRefusal::NodeIdentityMismatch { name, .. } => format!(
                 "if this host replaces node {name}, run blockctl node readmit {name} and start blockd with an \
-                 empty state_dir. Otherwise give it another name and no node_id"
+                 empty state_dir. Otherwise give it another name and no node_id. If its state_dir was \
+                 restored from a backup, see docs/guides/nodes-and-drives.md"
             ),
             AdminRefusal::ClusterMismatch { cluster, .. } => {
                 format!(
@@ -421,7 +449,22 @@ impl AdminRefusal {
             }
             AdminRefusal::CloneSmaller { size, .. } => format!("omit --size, or use --size {size}"),
             AdminRefusal::NothingInDoubt { name } => {
-                format!("blockctl volume show {name}")
+                format!(
+                    "blockctl volume show {name}; if all in-sync replicas are lost, see volume accept-stale"
+                )
+            }
+            AdminRefusal::NothingLost { name, parent: None } => format!("blockctl volume show {name}"),
+            AdminRefusal::NothingLost { parent: Some(parent), .. } => {
+                format!("blockctl volume accept-stale {parent} --dry-run")
+            }
+            AdminRefusal::ReplicaMayBeReachable { node, .. } => {
+                format!(
+                    "wait for the drive to come up; if it is lost for good, power off node {node} and retry"
+                )
+            }
+            AdminRefusal::NoStaleReplica { stale_on: Some(node), .. } => format!("start node {node}"),
+            AdminRefusal::NoStaleReplica { .. } => {
+                "copy the remaining data with blockctl volume salvage, then delete the volume".into()
             }
             AdminRefusal::NoMigration { name } | AdminRefusal::NotAClone { name } => {
                 format!("blockctl volume show {name}")

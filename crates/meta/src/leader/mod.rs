@@ -14,6 +14,7 @@
 //! | `closing` | requests that wait for a guest or node that has just stopped |
 //! | `policy`, `trash` | actions triggered by the wall clock |
 //! | `recovery` | requesting drive inventories after a metadata restore |
+//! | `stale` | checking that replicas are lost, before a stale one is accepted |
 //! | `status` | read-only views and health checks |
 
 mod clocks;
@@ -30,6 +31,7 @@ mod requests;
 pub mod service;
 mod snapshot;
 mod space;
+mod stale;
 mod status;
 mod trash;
 mod watch;

@@ -282,6 +282,11 @@ impl Service {
             AdminRequest::VolumeAcceptLoss { name, reason } => {
                 command(self.accept_loss(state, name, reason)?)
             }
+            AdminRequest::VolumeAcceptStale { name, fingerprint, reason } => command(Op::StaleAccept {
+                volume: self.volume_with_lost_replicas(state, name)?,
+                fingerprint,
+                reason,
+            }),
             AdminRequest::VolumeDelete { .. }
             | AdminRequest::VolumeRestore { .. }
             | AdminRequest::VolumePurge { .. } => command(trash_command(state, request)?),

@@ -101,6 +101,7 @@ pub enum EventKind {
     Discarded { name: String, branch: BranchId },
     DriveLost { drive: DriveId },
     LossAccepted { name: String, reason: String },
+    StaleAccepted { name: String, chunks: u64, since_ms: Option<u64>, snapshots: u64, reason: String },
     MigrationAllowed { name: String, from: String, to: String, force: Option<String> },
     HandedOver { name: String, from: String, to: String },
 }
@@ -166,6 +167,7 @@ impl EventKind {
             EventKind::Discarded { .. } => "Discarded",
             EventKind::DriveLost { .. } => "DriveLost",
             EventKind::LossAccepted { .. } => "LossAccepted",
+            EventKind::StaleAccepted { .. } => "StaleAccepted",
             EventKind::MigrationAllowed { .. } => "MigrationAllowed",
             EventKind::HandedOver { .. } => "HandedOver",
         }
@@ -176,6 +178,7 @@ impl EventKind {
         match self {
             EventKind::DriveRolledBack { .. }
             | EventKind::BlocksLost { .. }
+            | EventKind::StaleAccepted { .. }
             | EventKind::DriveUsage { fill: Some(Fill::Critical | Fill::Full), .. } => Severity::Error,
             EventKind::DriveUsage { fill: Some(Fill::Warn), .. }
             | EventKind::NodeDown { .. }
@@ -277,6 +280,13 @@ impl fmt::Display for EventKind {
             EventKind::LossAccepted { name, reason } => {
                 write!(f, "Accepted the possible loss of unflushed writes on volume {name}: {reason}")
             }
+            EventKind::StaleAccepted { name, chunks, since_ms, snapshots, reason } => write!(
+                f,
+                "Accepted stale replicas for {} of volume {name}, giving up writes since {} and parts of {}: {reason}",
+                counted(chunks, "chunk"),
+                since_ms.map_or_else(|| "an unknown time".to_owned(), format_date),
+                counted(snapshots, "snapshot")
+            ),
             EventKind::VolumeClassChanged { name, copies, min_in_sync } => {
                 write!(f, "Set volume {name} to copies={copies} min-in-sync={min_in_sync}")
             }

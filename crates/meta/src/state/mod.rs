@@ -24,6 +24,7 @@ mod persist;
 pub mod recovery;
 pub mod rows;
 pub mod settings;
+mod stale;
 pub(crate) mod survey;
 
 use crate::api::answer::Outcome;
@@ -41,6 +42,7 @@ use crate::state::model::{
 use crate::state::recovery::Recovery;
 use crate::state::rows::{Key, KeyChange};
 use crate::state::settings::Settings;
+use crate::state::stale::StalenessPage;
 use proto::inventory::BranchInventory;
 use proto::{
     BranchId, ChunkIndex, CommitIndex, Configuration, DriveId, Generation, JobId, LogIndex, NodeId,
@@ -63,6 +65,8 @@ pub struct MetaState {
     pub(crate) branches: BTreeMap<BranchId, Branch>,
     /// The chunk configurations of each branch.
     pub(crate) chunks: BTreeMap<BranchId, Chunks>,
+    /// Since when each stale replica has been stale, by branch and page of chunks.
+    staleness: BTreeMap<(BranchId, u32), StalenessPage>,
     /// Replicas that drives still have to erase.
     pub(crate) garbage: BTreeMap<GarbageKey, GarbagePage>,
     /// Cached responses, for deduplicating requests.
@@ -101,6 +105,7 @@ impl PartialEq for MetaState {
             && self.quotas == other.quotas
             && self.branches == other.branches
             && self.chunks == other.chunks
+            && self.staleness == other.staleness
             && self.garbage == other.garbage
             && self.responses == other.responses
             && self.events == other.events

@@ -30,6 +30,7 @@ impl MetaState {
             Key::Quota(v) => self.quotas.get(&v).map(encode),
             Key::Branch(b) => self.branches.get(&b).map(encode),
             Key::Chunks(b, page) => self.chunks.get(&b)?.row(page),
+            Key::Staleness(b, page) => self.staleness.get(&(b, page)).map(encode),
             Key::Garbage(d, b, page) => self.garbage.get(&(d, b, page)).map(encode),
             Key::CachedResponse(r) => self.responses.get(&r).map(encode),
             Key::Event(e) => self.events.get(&e).map(encode),
@@ -57,6 +58,7 @@ impl MetaState {
             .chain(self.quotas.keys().map(|k| Key::Quota(*k)))
             .chain(self.branches.keys().map(|k| Key::Branch(*k)))
             .chain(chunks)
+            .chain(self.staleness.keys().map(|(b, p)| Key::Staleness(*b, *p)))
             .chain(self.garbage.keys().map(|(d, b, p)| Key::Garbage(*d, *b, *p)))
             .chain(self.responses.keys().map(|k| Key::CachedResponse(*k)))
             .chain(self.events.keys().map(|k| Key::Event(*k)))
@@ -120,6 +122,7 @@ impl MetaState {
             Key::Quota(v) => drop(self.quotas.insert(v, decode(value)?)),
             Key::Branch(b) => drop(self.branches.insert(b, decode(value)?)),
             Key::Chunks(..) => return None,
+            Key::Staleness(b, page) => drop(self.staleness.insert((b, page), decode(value)?)),
             Key::Garbage(d, b, page) => drop(self.garbage.insert((d, b, page), decode(value)?)),
             Key::CachedResponse(r) => drop(self.responses.insert(r, decode(value)?)),
             Key::Event(e) => drop(self.events.insert(e, decode(value)?)),
@@ -306,6 +309,7 @@ impl MetaState {
             let open = self.branches[id].unsealed;
             assert!(s.state == SnapshotState::Sealing || *g < open, "{id} {g}: sealed but still writable");
         }
+        self.check_staleness();
         let mut fresh = self.clone();
         fresh.rebuild_index().expect("the rows are consistent");
         assert_eq!(fresh.index, self.index, "the index is out of date");

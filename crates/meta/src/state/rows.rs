@@ -26,6 +26,8 @@ pub enum Table {
     Branches = 6,
     /// Chunk configurations by branch and page of [`PAGE_CHUNKS`] chunks.
     Chunks = 7,
+    /// Since when replicas have been stale, by branch and page.
+    Staleness = 35,
     /// Replicas to erase, by drive, branch and page.
     Garbage = 8,
     /// Cached responses by request ID.
@@ -57,7 +59,7 @@ pub enum Table {
 }
 impl Table {
     /// Every table.
-    pub const ALL: [Table; 21] = [
+    pub const ALL: [Table; 22] = [
         Table::Header,
         Table::Settings,
         Table::Nodes,
@@ -65,6 +67,7 @@ impl Table {
         Table::Volumes,
         Table::Branches,
         Table::Chunks,
+        Table::Staleness,
         Table::Garbage,
         Table::CachedResponses,
         Table::Events,
@@ -130,6 +133,7 @@ pub(crate) enum Key {
     Volume(VolumeId),
     Branch(BranchId),
     Chunks(BranchId, u32),
+    Staleness(BranchId, u32),
     Garbage(DriveId, BranchId, u32),
     CachedResponse(RequestId),
     Event(u64),
@@ -156,6 +160,7 @@ impl Key {
             Key::Volume(_) => Table::Volumes,
             Key::Branch(_) => Table::Branches,
             Key::Chunks(..) => Table::Chunks,
+            Key::Staleness(..) => Table::Staleness,
             Key::Garbage(..) => Table::Garbage,
             Key::CachedResponse(_) => Table::CachedResponses,
             Key::Event(_) => Table::Events,
@@ -181,7 +186,9 @@ impl Key {
             Key::Volume(v) | Key::Trash(v) | Key::Quota(v) => v.0.to_be_bytes().to_vec(),
             Key::Branch(b) | Key::Frozen(b) => b.0.to_be_bytes().to_vec(),
             Key::Found(b, d) => [b.0.to_be_bytes(), d.0.to_be_bytes()].concat(),
-            Key::Chunks(b, page) => [&b.0.to_be_bytes()[..], &page.to_be_bytes()].concat(),
+            Key::Chunks(b, page) | Key::Staleness(b, page) => {
+                [&b.0.to_be_bytes()[..], &page.to_be_bytes()].concat()
+            }
             Key::Garbage(d, b, page) => {
                 [&d.0.to_be_bytes()[..], &b.0.to_be_bytes(), &page.to_be_bytes()].concat()
             }
@@ -204,6 +211,7 @@ impl Key {
             Table::Volumes => Key::Volume(VolumeId(be64(key)?)),
             Table::Branches => Key::Branch(BranchId(be64(key)?)),
             Table::Chunks => Key::Chunks(BranchId(be64(key.get(..8)?)?), be32(key.get(8..)?)?),
+            Table::Staleness => Key::Staleness(BranchId(be64(key.get(..8)?)?), be32(key.get(8..)?)?),
             Table::Garbage => Key::Garbage(
                 DriveId(be64(key.get(..8)?)?),
                 BranchId(be64(key.get(8..16)?)?),

@@ -13,6 +13,7 @@ use super::policies;
 use super::random_id;
 use super::snapshots;
 use super::space;
+use super::stale;
 use crate::driver::Driver;
 use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, Done, ErrorDetail};
@@ -566,6 +567,21 @@ impl ClusterService for ClusterRpc {
         let args = request.into_inner();
         let op = AdminRequest::VolumeAcceptLoss { name: args.name, reason: args.reason };
         self.perform(&args.request_id, op).await
+    }
+
+    async fn plan_accept_stale(
+        &self,
+        request: Request<v1::PlanAcceptStaleRequest>,
+    ) -> RpcResult<v1::StalePlan> {
+        match self.execute(&[], AdminRequest::VolumeStalePlan { name: request.into_inner().name }).await? {
+            AdminResponse::StalePlan(plan) => Ok(Response::new(stale::plan(*plan))),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn accept_stale(&self, request: Request<v1::AcceptStaleRequest>) -> RpcResult<Done> {
+        let v1::AcceptStaleRequest { name, fingerprint, reason, request_id } = request.into_inner();
+        self.perform(&request_id, AdminRequest::VolumeAcceptStale { name, fingerprint, reason }).await
     }
 
     async fn create_policy(&self, request: Request<v1::CreatePolicyRequest>) -> RpcResult<Done> {

@@ -16,6 +16,7 @@ pub mod quorum;
 pub mod raft;
 mod snapshots;
 mod space;
+mod stale;
 
 use tonic::Status;
 

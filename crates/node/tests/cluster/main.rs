@@ -16,6 +16,7 @@ mod resume;
 mod sessions;
 mod snapshots;
 mod space;
+mod stale;
 mod zeroes;
 
 use harness::{CLUSTER, Cluster, HANDLE_STRIDE, Load, drive_of};

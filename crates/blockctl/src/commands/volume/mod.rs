@@ -6,6 +6,7 @@ mod salvage;
 mod set;
 mod show;
 pub mod space;
+mod stale;
 mod trash;
 mod verify;
 mod wait;
@@ -44,6 +45,7 @@ pub enum Command {
     Space(space::Space),
     Verify(verify::Verify),
     AcceptLoss(AcceptLoss),
+    AcceptStale(stale::AcceptStale),
     Salvage(salvage::Salvage),
 }
 
@@ -68,6 +70,7 @@ impl Command {
             Command::Space(args) => block_on(args.run(context)),
             Command::Verify(args) => block_on(args.run(context)),
             Command::AcceptLoss(args) => block_on(args.run(context)),
+            Command::AcceptStale(args) => block_on(args.run(context)),
             Command::Salvage(args) => args.run(context),
         }
     }

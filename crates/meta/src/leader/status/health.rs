@@ -116,7 +116,7 @@ impl Service {
                 "{} with data that has no reachable in-sync replica",
                 counted(totals.unavailable, "volume")
             ),
-            "start the nodes that are down",
+            "start the nodes that are down; if they are lost for good, see blockctl volume accept-stale",
         );
         add(
             totals.waiting,

@@ -64,6 +64,9 @@ impl Service {
             AdminRequest::VolumeShow { name } => {
                 AdminResponse::Volume(Box::new(self.volume_view(state, find_volume(state, &name)?)))
             }
+            AdminRequest::VolumeStalePlan { name } => AdminResponse::StalePlan(Box::new(
+                state.stale_plan(self.volume_with_lost_replicas(state, name)?)?,
+            )),
             AdminRequest::PolicyList { name } => {
                 AdminResponse::Policies(self.policy_views(state, name.as_deref())?)
             }
@@ -299,6 +302,13 @@ impl Service {
             };
             let idle = self.planner.stalled(branch, self.now).map_or(0, |t| t.as_millis() / 1000);
             let action = match (fault, down, out) {
+                (Fault::Down, ..) if survey.unavailable > 0 => format!(
+                    "{instead}; if the data is lost for good, see: blockctl volume accept-stale {} --dry-run",
+                    state.branch_name(branch)
+                ),
+                (Fault::Stale, false, _) if survey.unavailable > 0 => {
+                    "resync needs an in-sync replica".to_owned()
+                }
                 (Fault::Stale, false, false) if idle > 0 => {
                     format!("no progress for {idle} s; retrying every minute")
                 }

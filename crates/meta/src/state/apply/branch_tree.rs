@@ -78,6 +78,7 @@ impl MetaState {
             self.record_change(Change::Garbage(drive));
         }
         self.drop_branch_lists(branch);
+        self.forget_staleness(branch);
         self.discard_found(branch);
         if self.frozen.remove(&branch).is_some() {
             self.mark_dirty(Key::Frozen(branch));

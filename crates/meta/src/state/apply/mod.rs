@@ -62,6 +62,7 @@ impl MetaState {
             | Op::VolumeRename { .. }
             | Op::VolumeResize { .. }
             | Op::LossAccept { .. }
+            | Op::StaleAccept { .. }
             | Op::Migrate { .. }
             | Op::VolumeSet { .. } => Response::Admin(self.dispatch_volume(at, op)),
             Op::VolumeTrash { .. } | Op::VolumeRestore { .. } | Op::VolumePurge { .. } => {

@@ -45,6 +45,9 @@ impl MetaState {
             }
             Op::VolumeSet { volume, change } => self.apply_volume_set(at, *volume, *change),
             Op::Migrate { volume, to, force } => self.apply_migrate(at, *volume, *to, force.as_deref()),
+            Op::StaleAccept { volume, fingerprint, reason } => {
+                self.apply_stale_accept(at, *volume, *fingerprint, reason)
+            }
             Op::LossAccept { volume, reason, branches } => {
                 self.apply_loss_accept(at, *volume, reason, branches)
             }
@@ -351,6 +354,7 @@ impl MetaState {
                 self.index.remove_replicas(branch, old);
                 self.index.add_replicas(branch, new);
             }
+            self.note_staleness(Some(at), (branch, *chunk), old, new);
             moved.extend(drives_with_changed_membership(old, new));
             for m in &old.members {
                 if !new.members.iter().any(|n| n.location == m.location) {

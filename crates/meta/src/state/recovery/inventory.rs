@@ -206,8 +206,10 @@ impl MetaState {
     /// Replaces the state of an existing branch with its reconstruction, and unfreezes it.
     pub(super) fn install(&mut self, at: u64, branch: BranchId, found: Reconstructed) {
         let old = self.chunks.remove(&branch).expect("every branch has chunks");
-        for (_, c) in old.iter() {
+        for (chunk, c) in old.iter() {
             self.index.remove_replicas(branch, &c);
+            let new = found.chunks.get(chunk.0 as usize).cloned().unwrap_or_default();
+            self.note_staleness(None, (branch, chunk), &c, &new);
         }
         self.index.add_all_replicas(branch, found.chunks.iter());
         let mut chunks = Chunks::new(self.branches[&branch].class.copies);

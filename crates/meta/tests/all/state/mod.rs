@@ -12,4 +12,5 @@ mod recovery;
 mod sessions;
 mod shrink;
 mod snapshots;
+mod stale;
 mod trash;
