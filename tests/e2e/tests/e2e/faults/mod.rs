@@ -3,8 +3,10 @@
 mod busy_network;
 mod corruption;
 mod drive_file;
+mod fencing;
 mod full_drives;
 mod hung_drive;
+mod last_copy;
 pub mod metadata_loss;
 mod node_failure;
 mod power_loss;

@@ -6,3 +6,4 @@ mod dev_cluster;
 mod diagnostics;
 mod drain;
 mod drives;
+mod just_stopped;
