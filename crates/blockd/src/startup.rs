@@ -113,8 +113,9 @@ pub fn run<C: StateMachine>(
         nbd_socket: config.nbd_socket.display().to_string(),
         started,
     });
+    let control = runtime.handle().clone();
     let setup = Setup {
-        member,
+        member: member.clone(),
         info,
         from_shard,
         admin_socket: listeners.admin,
@@ -132,6 +133,9 @@ pub fn run<C: StateMachine>(
     }
     for socket in [&config.nbd_socket, &config.admin_socket] {
         let _ = std::fs::remove_file(socket);
+    }
+    if outcome == StopOutcome::Clean {
+        member.report_stopped(&control);
     }
     Ok(outcome)
 }

@@ -7,6 +7,7 @@ use crate::clients::{self, Clients};
 use crate::config::{format_cluster, parse_cluster};
 use daemon::files;
 use hex::FromHex;
+use proto::control::health::FileSystemSpace;
 use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,6 +79,12 @@ pub struct StateDir {
 }
 
 impl StateDir {
+    /// Returns the space of the directory's file system, if it reports any.
+    #[must_use]
+    pub fn space(&self) -> Option<FileSystemSpace> {
+        daemon::files::space(&self.path).map(|(free, total)| FileSystemSpace { free, total })
+    }
+
     /// Creates the directory if necessary, locks it, and increments the process counter.
     ///
     /// # Errors

@@ -22,6 +22,15 @@ pub fn lock(file: &File, wait: Duration) -> io::Result<bool> {
     }
 }
 
+/// Returns the free and the total bytes of the file system that contains `path`, or `None` if it does not
+/// report them. A file system without free inodes counts as having no free bytes.
+#[must_use]
+pub fn space(path: &Path) -> Option<(u64, u64)> {
+    let stat = rustix::fs::statvfs(path).ok().filter(|stat| stat.f_blocks > 0)?;
+    let free_blocks = if stat.f_files > 0 && stat.f_favail == 0 { 0 } else { stat.f_bavail };
+    Some((free_blocks.saturating_mul(stat.f_frsize), stat.f_blocks.saturating_mul(stat.f_frsize)))
+}
+
 /// Reads a text file, or returns `None` if it does not exist.
 ///
 /// # Errors

@@ -7,6 +7,7 @@ use crate::raft::database::Db;
 use crate::raft::election::Elections;
 use crate::raft::network::{Network, Transport};
 use crate::raft::snapshot::Snapshots;
+use crate::raft::state_dirs::StateDirs;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::Raft;
 use crate::raft::{LogStore, settings};
@@ -48,6 +49,8 @@ pub struct Metad {
     cluster: ClusterRpc,
     node: NodeRpc,
     peers: RaftRpc,
+    /// The task that makes the driver act as the leader.
+    follow: tokio::task::AbortHandle,
     // Declared last so that the directory's lock is released after everything else is dropped.
     _state_dir: StateDir,
 }
@@ -77,7 +80,7 @@ impl Metad {
         })
         .await??;
 
-        let transport = Transport::new(config.id);
+        let transport = Transport::new(config.id, StateDirs::new(dir.path()));
         let (calls, machine) = mpsc::channel(16);
         let driver = Driver::start(state, machine, transport.raft.clone(), transport.cluster.clone());
         let raft = Raft::new(
@@ -94,7 +97,7 @@ impl Metad {
         tokio::spawn(elections.clone().run());
         let timeout = Duration::from_millis(3 * config.election_ms);
         let leadership = Leadership::new(raft.clone(), transport.clone(), elections.clone(), timeout);
-        tokio::spawn(leadership.clone().follow(driver.clone()));
+        let follow = tokio::spawn(leadership.clone().follow(driver.clone())).abort_handle();
         let members = Members {
             id: config.id,
             address: address.clone(),
@@ -120,6 +123,7 @@ impl Metad {
             cluster: ClusterRpc { driver: driver.clone(), leadership: leadership.clone(), members, backups },
             node: NodeRpc { driver, leadership, claims },
             peers: RaftRpc::new(transport, elections, raft.clone(), snapshots),
+            follow,
             raft,
             _state_dir: dir,
         })
@@ -135,8 +139,12 @@ impl Metad {
             tokio::spawn(metrics::serve(listener, move || leadership.metrics()));
         }
         let (drained, drain) = tokio::sync::oneshot::channel();
+        let (follow, driver) = (self.follow, self.node.driver.clone());
         let stop = async move {
             stop.await;
+            // Heartbeats no longer arrive from here on. A driver that went on leading would mark every node down.
+            follow.abort();
+            driver.set_leader(false);
             let _ = drained.send(());
         };
         let limit = api::MESSAGE_MAX;

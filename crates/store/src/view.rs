@@ -70,9 +70,6 @@ pub struct Usage {
     pub free_extents: u32,
     /// Extents reserved by large writes in flight.
     pub reserved_extents: u32,
-    /// Free extents that sessions hold as credits and that others cannot use. Reported only while space is
-    /// low, and zero otherwise.
-    pub credited_extents: u32,
     /// Table entries that zero markers take in memory.
     pub marker_entries: usize,
     /// Record slots available for new replicas. Each replica needs one, and so does each branch.
@@ -392,7 +389,7 @@ impl Store {
     pub fn usage(&self) -> Usage {
         let Some(disk) = &self.cx.disk else { return Usage::default() };
         let (found, repaired) = self.reporter.counts();
-        let credits = if self.allocator.is_space_low() { self.allocator.credits() } else { 0 };
+
         let usable_slots = disk.records.free_slots().saturating_sub(disk.records.spare_slots());
         Usage {
             extents: disk.table.len(),
@@ -400,7 +397,7 @@ impl Store {
             reserved_extents: u32::try_from(self.cx.intake.large_count()).unwrap_or(u32::MAX),
             marker_entries: disk.table.marker_count(),
             replicas_left: u32::try_from(usable_slots).unwrap_or(u32::MAX),
-            credited_extents: u32::try_from(credits).unwrap_or(u32::MAX),
+
             journal_used: disk.journal.used(),
             journal_capacity: disk.journal.capacity(),
             overlay_blocks: disk.overlay.len(),

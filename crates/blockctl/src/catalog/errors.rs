@@ -24,7 +24,7 @@ pub const ERRORS: &[Entry] = entries! {
     E1004 "Unknown setting"
 
     /// The error message gives the allowed range. Write durations as `500ms`, `20s`, `10m`, `1h` or
-    /// `1d`.
+    /// `1d`, and switches as `on` or `off`.
     E1005 "Invalid value for a setting"
 
     /// A name consists of 1 to 128 letters, digits, `-`, `_` and `.`. It must not start with `-` or `.`.
@@ -43,6 +43,10 @@ pub const ERRORS: &[Entry] = entries! {
     /// If you still see this error, check whether the change took effect, and run the command again if
     /// it did not.
     E1009 "Outcome unknown after a leader change"
+
+    /// A drive must raise its warning before writes to it fail. To lower both thresholds, change
+    /// `warn_percent` first. To raise both, change `full_percent` first.
+    E1076 "warn_percent would be above full_percent"
 
     /// Removing it would reduce redundancy. Run `blockctl node drain` or `blockctl drive drain`, wait
     /// for the job to finish, and then remove it. If a dead node or drive holds the last in-sync replicas
@@ -254,6 +258,10 @@ pub const ERRORS: &[Entry] = entries! {
     /// A key follows the rules for names (see E1006). A value has at most 255 printable bytes. An
     /// object can have at most 32 labels.
     E1411 "Invalid label"
+
+    /// A protection that has already ended would protect nothing. Give a later date, or a duration such
+    /// as `30d`. If the date is right, check the clocks of the cluster and of this machine.
+    E1476 "Protection date is in the past"
 
     /// A clone must be at least as large as its source. Omit `--size`, or give a larger size.
     E1501 "Clone is smaller than its source"

@@ -5,9 +5,18 @@ use super::Entry;
 /// All health codes, in alphabetical order.
 pub const HEALTH: &[Entry] = entries! {
     /// The leader's clock differs from that of most nodes by more than a minute. Correct it, for
-    /// example with NTP. Until then, the trash does not expire, and policies neither create nor delete
-    /// snapshots. Everything else works normally.
+    /// example with NTP. Until then, policies neither create nor delete snapshots. Everything else
+    /// works normally.
     CLOCK_SKEW "Clock of the metad leader is wrong"
+
+    /// Volumes cannot be created yet. Run `blockctl drive add PATH` on each storage node.
+    CLUSTER_NO_DRIVES "Cluster has no drives"
+
+    /// The sizes of the volumes, multiplied by their copies, exceed `overcommit_percent` (default 400) of
+    /// the drives' capacity. The largest volume is left out while the cluster is less than half full.
+    /// Nothing fails yet, but the guests can fill the drives at any time. Add drives, or raise the
+    /// setting if you monitor the usage. `overcommit_percent=0` disables the check.
+    CLUSTER_OVERCOMMITTED "Volumes are much larger than the drives"
 
     /// Some blocks are corrupt or unreadable. They are repaired automatically from other replicas, and
     /// guests are unaffected as long as one replica is intact. `blockctl events` reports blocks that
@@ -39,6 +48,10 @@ pub const HEALTH: &[Entry] = entries! {
     /// start to fail. Free space or add drives now.
     DRIVE_NEARLY_FULL "Drive is nearly full"
 
+    /// The drive's node is running, but has not mounted the drive, or has just lost it. That is normal
+    /// for a moment after blockd starts. Otherwise the node's log and its `/healthz` page give the reason.
+    DRIVE_NOT_SERVING "Drive is not serving"
+
     /// The drive may be missing acknowledged writes. Its replicas are no longer read, and are rebuilt
     /// on other drives. Add a replacement with `blockctl drive add` unless other drives can take the
     /// replicas, and then drain and remove this drive. E1106 lists the steps.
@@ -60,9 +73,9 @@ pub const HEALTH: &[Entry] = entries! {
     /// other machines, and add them with `blockctl cluster join`.
     METAD_FEW "Too few metads"
 
-    /// metad has received no heartbeat from the node for `node_dead` (default 2 seconds), or the node
-    /// can reach fewer than half of its peers. After `down_out` (default 10 minutes), its replicas are
-    /// rebuilt on other nodes that have free capacity.
+    /// The node was stopped, has sent no heartbeat for `node_dead` (default 2 seconds), or can reach
+    /// fewer than half of its peers. After `down_out` (default 10 minutes), its replicas are rebuilt on
+    /// other nodes that have free capacity.
     NODE_DOWN "Node is down"
 
     /// The node has gone down several times in a row. Because each failure pauses guest I/O, the node
@@ -71,11 +84,29 @@ pub const HEALTH: &[Entry] = entries! {
     /// network and power.
     NODE_FLAPPING "Node is flapping"
 
+    /// The leader does not know the state of these nodes, because it was just elected or their blockd
+    /// has just exited or started. Within seconds, each node either reports or is marked down.
+    NODE_UNREPORTED "Nodes have not reported"
+
     /// A policy's snapshot has been due for ten minutes. `blockctl policy show POLICY` gives the
     /// reason. For example, policies skip a volume that has a replica on a full drive, because
     /// overwrites after a snapshot need new space. Once the cause is resolved, the most recent missed
     /// run takes place.
     POLICY_LATE "Scheduled snapshot is overdue"
+
+    /// The clock was set back after a policy took these snapshots. The policy goes on, but it neither
+    /// counts nor deletes them until their date has come. If the clocks are behind now, correct them.
+    /// If they were ahead before, delete the snapshots with `blockctl snapshot delete`.
+    SNAPSHOT_IN_FUTURE "Scheduled snapshots are dated in the future"
+
+    /// The file system with the `state_dir` of a blockd or metad has less than 2 % and less than 1 GiB
+    /// free, or no free inodes. Without space, a metad exits, and a blockd can neither start nor record
+    /// a drive failure. Free space now, but delete nothing inside the state directory.
+    STATE_DIR_FULL "System disk is full"
+
+    /// The file system with the `state_dir` of a blockd or metad has less than 10 % and less than
+    /// 10 GiB free. Free space, but delete nothing inside the state directory.
+    STATE_DIR_NEARLY_FULL "System disk is nearly full"
 
     /// Some chunks have fewer in-sync replicas than their volume's `min_in_sync`. Writes to them block,
     /// or fail on volumes created with `--fail-when-degraded`. Reads still work. Start the nodes that
@@ -101,6 +132,13 @@ pub const HEALTH: &[Entry] = entries! {
     /// used in its place. Start the nodes that are down. The warning ends when a second replica is
     /// in-sync.
     VOLUME_SINGLE_COPY "Volumes run on a single copy"
+
+    /// A guest has been waiting for a request for at least five seconds. The message names the likely
+    /// cause and the nodes involved. The request is not lost, and completes once the cause is resolved.
+    ///
+    /// If small frames pass and large ones do not, compare the MTU of both nodes and of every switch
+    /// between them. For an MTU of 9000, `ping -M do -s 8972 PEER` tests the path.
+    VOLUME_STALLED "A guest's I/O is stalled"
 
     /// Some chunks have no in-sync replica on a running node, so reads and writes to them block. Start
     /// the nodes that are down. If their drives are lost for good, `blockctl volume accept-stale VOLUME

@@ -84,8 +84,17 @@ mod tests {
             .filter(|word| !NOT_ERROR_CODES.contains(word))
             .map(|word| format!("E{word}"));
         let health = source.split('"').filter(|literal| {
-            let prefixes =
-                ["CLOCK_", "CLUSTER_", "DRIVE_", "METAD_", "NODE_", "POLICY_", "SNAPSHOT_", "VOLUME_"];
+            let prefixes = [
+                "CLOCK_",
+                "CLUSTER_",
+                "DRIVE_",
+                "METAD_",
+                "NODE_",
+                "POLICY_",
+                "SNAPSHOT_",
+                "STATE_DIR_",
+                "VOLUME_",
+            ];
             prefixes.iter().any(|prefix| literal.starts_with(prefix))
                 && literal.chars().all(|c| c.is_ascii_uppercase() || c == '_')
         });

@@ -147,6 +147,13 @@ pub fn problems(member: &Member, status: &Status) -> Vec<String> {
             .as_ref()
             .map(|reason| format!("I/O on branch {} is blocked: {reason}", session.branch.0))
     });
+    let stalled = snapshot.stalls.iter().map(|stall| {
+        let age = format_age(Duration::from_nanos(stall.waited.0));
+        format!(
+            "I/O on volume {} has been stalled for {age}; blockctl cluster status gives the cause",
+            stall.volume
+        )
+    });
     let attaching = status
         .attaching
         .iter()
@@ -168,5 +175,11 @@ pub fn problems(member: &Member, status: &Status) -> Vec<String> {
         }
         Some(_) => None,
     };
-    drives.chain(blocked).chain(attaching).chain(metad_problem).chain(snapshot.refused.clone()).collect()
+    drives
+        .chain(stalled)
+        .chain(blocked)
+        .chain(attaching)
+        .chain(metad_problem)
+        .chain(snapshot.refused.clone())
+        .collect()
 }

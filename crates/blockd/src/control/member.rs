@@ -10,6 +10,7 @@ use super::{ToControl, ToShard};
 use crate::shard::mailbox::Sender;
 use crate::state_dir::{StateDir, StateError};
 use api::v1::{RegisterDrive, RegisterRequest, WatchRequest};
+use proto::control::health::Stall;
 use proto::control::{
     DriveStatus, MetaRefusal, MetaRequest, MetaResponse, NodeSummary, SessionStatus, WatchUpdate,
 };
@@ -28,6 +29,9 @@ const REFUSED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before retrying after metad was unreachable.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A shutdown is reported only if metad has responded within this time.
+const METAD_ALIVE_WITHIN: Duration = Duration::from_secs(2);
+
 /// A copy of the latest heartbeat and node list, cached for the admin API.
 #[derive(Clone, Default)]
 pub struct ClusterSnapshot {
@@ -35,6 +39,8 @@ pub struct ClusterSnapshot {
     pub drives: Vec<DriveStatus>,
     /// The sessions in the latest heartbeat.
     pub sessions: Vec<SessionStatus>,
+    /// The stalled volumes in the latest heartbeat.
+    pub stalls: Vec<Stall>,
     /// The peers that the latest heartbeat reported as reachable.
     pub reaches: Vec<NodeId>,
     /// All nodes of the cluster, from the watch stream.
@@ -161,8 +167,9 @@ impl Member {
 
     /// Sends one request to metad. Returns `Unavailable` if a pending registration takes more than a second.
     pub async fn call(&self, request: &MetaRequest) -> MetaResponse {
-        if let MetaRequest::Heartbeat { drives, sessions, reachable, .. } = request {
+        if let MetaRequest::Heartbeat { drives, sessions, reachable, stalls, .. } = request {
             let mut snapshot = locked(&self.snapshot);
+            snapshot.stalls.clone_from(stalls);
             (snapshot.drives, snapshot.sessions, snapshot.reaches) =
                 (drives.clone(), sessions.clone(), reachable.clone());
         }
@@ -195,6 +202,23 @@ impl Member {
                 return response;
             }
             tokio::time::sleep(LOOKUP_RETRY).await;
+        }
+    }
+
+    /// Reports a clean shutdown to metad and waits for the response, but not for a metad that was already
+    /// unreachable. `runtime` is that of the control thread. Call this from another thread.
+    pub fn report_stopped(self: Arc<Self>, runtime: &tokio::runtime::Handle) {
+        if self.metad.last_response().is_none_or(|(_, ago)| ago > METAD_ALIVE_WITHIN) {
+            return;
+        }
+        let request = MetaRequest::Stopped { node: self.node, process: self.process };
+        let timeout = Duration::from_nanos(request.timeout().0);
+        let (done, wait) = std::sync::mpsc::channel();
+        runtime.spawn(async move { done.send(self.metad.call(self.cluster, &request).await).is_ok() });
+        if wait.recv_timeout(timeout) != Ok(MetaResponse::Ok) {
+            tracing::info!(
+                "cannot report the shutdown to metad, which will see only that heartbeats have ended"
+            );
         }
     }
 
@@ -260,8 +284,9 @@ impl Member {
     pub async fn handle(self: Arc<Self>, message: ToControl) {
         match message {
             ToControl::Meta { token, mut request } => {
-                if let MetaRequest::Heartbeat { drives, .. } = &mut request {
+                if let MetaRequest::Heartbeat { drives, state_dir, .. } = &mut request {
                     drives.iter_mut().for_each(|status| status.grown_by = self.mounts.grown_by(status.drive));
+                    *state_dir = self.state.space();
                 }
                 let response = self.call(&request).await;
                 self.shard.send(ToShard::Meta { token, response });

@@ -167,6 +167,7 @@ mod tests {
             in_doubt: Vec::new(),
             bad_blocks: Vec::new(),
             scrub_percent: 0,
+            largest: Vec::new(),
         };
         let snapshot =
             ClusterSnapshot { sessions: vec![waiting()], drives: vec![heartbeat], ..Default::default() };

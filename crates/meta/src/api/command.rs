@@ -25,9 +25,11 @@ pub const COMMAND_FORMAT: u8 = 19;
 /// One entry of the Raft log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Command {
-    /// The proposer's wall clock in Unix milliseconds. It is used for timestamps and expiry, never for
+    /// The proposer's wall clock in Unix milliseconds. It is used for dates, never for durations or
     /// consistency.
     pub at_ms: u64,
+    /// The cluster's uptime in milliseconds, as the proposer counts it. Timers run on this clock.
+    pub uptime_ms: u64,
     /// The client's request ID. If it is set, the response is cached and returned again for duplicates.
     pub request: Option<RequestId>,
     /// The operation to apply.
@@ -107,6 +109,8 @@ pub enum Op {
     },
     /// Changes one cluster setting.
     SettingSet { setting: Setting },
+    /// Only records the command's clocks, so that the uptime of an idle cluster survives a restart.
+    Tick,
 
     // Nodes. `seen` is the node's or drive's `changes` counter as the proposer saw it.
     /// Adds a node, or updates the address and zone of the node with the same name and identity.
@@ -124,6 +128,8 @@ pub enum Op {
     NodeDrain { node: NodeId, drain: bool },
     /// Removes a node that is down and has no replicas or sessions.
     NodeRemove { node: NodeId },
+    /// Records that a blockd process has shut down cleanly.
+    NodeStopped { node: NodeId, process: ProcessNumber },
     /// Marks a node down.
     NodeDown { node: NodeId, expected_changes: u64, cause: DownCause },
     /// Marks a node up, or records that blockd has restarted on it.

@@ -61,6 +61,10 @@ pub enum AdminRefusal {
     UnknownSetting { key: String, known: Vec<String> },
     /// The value is malformed, or outside `low..=high`.
     BadSetting { key: String, value: String, low: String, high: String },
+    /// The value of a switch is neither `on` nor `off`.
+    BadSwitch { key: String, value: String },
+    /// The change would put `warn_percent` above `full_percent`.
+    WarnAboveFull { warn: u64, full: u64 },
     // Invalid arguments.
     /// The name violates the naming rules.
     BadName { name: String, fault: NameError },
@@ -147,6 +151,8 @@ pub enum AdminRefusal {
     Protected { name: String, until_ms: u64 },
     /// Shortening the snapshot's protection requires force.
     ProtectionShortened { name: String, until_ms: u64 },
+    /// The requested protection ends before the present time (both Unix ms).
+    ProtectionInPast { until_ms: u64, now_ms: u64 },
     /// The volume cannot be deleted because it has `count` snapshots.
     HasSnapshots {
         name: String,
@@ -223,7 +229,8 @@ impl AdminRefusal {
             AdminRefusal::ClusterExists { .. } => 1002,
             AdminRefusal::BadToken => 1003,
             AdminRefusal::UnknownSetting { .. } => 1004,
-            AdminRefusal::BadSetting { .. } => 1005,
+            AdminRefusal::BadSetting { .. } | AdminRefusal::BadSwitch { .. } => 1005,
+            AdminRefusal::WarnAboveFull { .. } => 1076,
             AdminRefusal::BadName { .. } => 1006,
             AdminRefusal::NotFound { .. } => 1007,
             AdminRefusal::Exists { .. } => 1008,
@@ -245,6 +252,7 @@ impl AdminRefusal {
             AdminRefusal::NotSealed { .. } => 1404,
             AdminRefusal::SnapshotChanged { .. } => 1405,
             AdminRefusal::Protected { .. } | AdminRefusal::ProtectionShortened { .. } => 1406,
+            AdminRefusal::ProtectionInPast { .. } => 1476,
             AdminRefusal::HasSnapshots { .. } => 1407,
             AdminRefusal::HasClones { .. } | AdminRefusal::TrashedHasClones { .. } => 1408,
             AdminRefusal::TooManySnapshots { .. } => 1409,
@@ -288,6 +296,9 @@ impl AdminRefusal {
         match self {
             AdminRefusal::UnknownSetting { .. }
             | AdminRefusal::BadSetting { .. }
+            | AdminRefusal::BadSwitch { .. }
+            | AdminRefusal::WarnAboveFull { .. }
+            | AdminRefusal::ProtectionInPast { .. }
             | AdminRefusal::BadName { .. }
             | AdminRefusal::BadSize { .. }
             | AdminRefusal::BadChunkSize { .. }

@@ -16,7 +16,15 @@ impl AdminRefusal {
             AdminRefusal::ClusterExists { name } => format!("Cluster {name} already exists"),
             AdminRefusal::BadToken => "Invalid join token".into(),
             AdminRefusal::UnknownSetting { key, .. } => format!("Unknown setting \"{key}\""),
-            AdminRefusal::BadSetting { key, value, .. } => format!("Invalid value \"{value}\" for {key}"),
+            AdminRefusal::BadSetting { key, value, .. } | AdminRefusal::BadSwitch { key, value } => {
+                format!("Invalid value \"{value}\" for {key}")
+            }
+            AdminRefusal::WarnAboveFull { warn, full } => {
+                format!("warn_percent ({warn}) would be above full_percent ({full})")
+            }
+            AdminRefusal::ProtectionInPast { until_ms, .. } => {
+                format!("The protection would end in the past, at {}", format_date(*until_ms))
+            }
             AdminRefusal::BadName { name, .. } => format!("Invalid name \"{name}\""),
             AdminRefusal::NotFound { noun, name } => format!("No such {}: {name}", noun.as_str()),
             AdminRefusal::Exists { noun, name } => format!("A {} named {name} already exists", noun.as_str()),
@@ -174,6 +182,11 @@ impl AdminRefusal {
             AdminRefusal::UnknownSetting { known, .. } => format!("valid settings are {}", known.join(", ")),
             AdminRefusal::BadSetting { low, high, .. } => {
                 format!("the value must be between {low} and {high}")
+            }
+            AdminRefusal::BadSwitch { .. } => "the value must be on or off".into(),
+            AdminRefusal::WarnAboveFull { .. } => "writes would fail before the cluster warns".into(),
+            AdminRefusal::ProtectionInPast { now_ms, .. } => {
+                format!("the cluster's clock shows {}", format_date(*now_ms))
             }
             AdminRefusal::BadName { fault, .. } => fault.to_string(),
             AdminRefusal::NotFound { .. } => "the name is misspelled, or the object was removed".into(),
@@ -343,6 +356,11 @@ impl AdminRefusal {
                 // Remove spaces, so that the value is a single shell word.
                 format!("blockctl cluster config set {key}={}", low.replace(' ', ""))
             }
+            AdminRefusal::BadSwitch { key, .. } => format!("blockctl cluster config set {key}=on"),
+            AdminRefusal::WarnAboveFull { full, .. } => {
+                format!("raise full_percent first, or: blockctl cluster config set warn_percent={full}")
+            }
+            AdminRefusal::ProtectionInPast { .. } => "give a later date, or a duration such as 30d".into(),
             AdminRefusal::BadName { .. } => "choose another name, such as vol-1".into(),
             AdminRefusal::NotFound { noun: ObjectKind::Trashed, .. } => "blockctl volume list --trash".into(),
             AdminRefusal::NotFound { noun: ObjectKind::Found, .. } => "blockctl cluster orphans".into(),

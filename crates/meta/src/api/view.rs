@@ -5,7 +5,9 @@
 
 use crate::state::event::Severity;
 use crate::state::model::{Class, MigrationPermit, Phase, Quota};
+use proto::control::health::FileSystemSpace;
 use proto::control::{SessionKind, SessionState};
+use proto::text::format_size;
 use proto::{BranchId, ClusterId, DriveId, Epoch, Generation, JobId, NodeId, VolumeId};
 use schedule::Retention;
 use serde::{Deserialize, Serialize};
@@ -45,6 +47,32 @@ pub struct HealthCheck {
     pub since_ms: Option<u64>,
     /// The automatic repair in progress, or the action that the administrator should take.
     pub action: String,
+}
+
+impl HealthCheck {
+    /// Checks the file system of a state directory. `owner` names the daemon, such as `node pve1` or `metad 2`.
+    pub fn of_state_dir(owner: &str, space: FileSystemSpace) -> Option<HealthCheck> {
+        let FileSystemSpace { free, total } = space;
+        // A large file system is not about to fill up just because its free share is small.
+        let is_below = |percent: u64, gib: u64| free < (total / 100 * percent).min(gib << 30);
+        let (health, code, state) = if is_below(2, 1) {
+            (Health::Err, "STATE_DIR_FULL", "full")
+        } else if is_below(10, 10) {
+            (Health::Warn, "STATE_DIR_NEARLY_FULL", "nearly full")
+        } else {
+            return None;
+        };
+        let (free, total) = (format_size(free), format_size(total));
+        Some(HealthCheck {
+            health,
+            code: code.into(),
+            message: format!(
+                "The file system with the state directory of {owner} is {state}: {free} of {total} free"
+            ),
+            since_ms: None,
+            action: "free space on it, for example by deleting old logs".into(),
+        })
+    }
 }
 
 /// The output of `cluster status`.

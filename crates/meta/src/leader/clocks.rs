@@ -1,12 +1,13 @@
-//! Detects when the leader's wall clock is wrong, by comparing it with the clocks that nodes send in
-//! heartbeats.
+//! The leader's clocks: it counts the cluster's uptime (`state/clock.rs`), and checks its wall clock against
+//! those that nodes send in heartbeats.
 //!
-//! Actions that are triggered by the calendar alone (purging the trash, scheduled snapshots and their expiry)
-//! are paused while the leader's clock differs from the nodes' median, or while no node has reported.
-//! Administrative requests are always executed. Consistency never depends on these clocks.
+//! Snapshot policies follow the calendar, so they pause while the leader's clock differs from the nodes'
+//! median, or while no node has reported. Administrative requests are always executed. Consistency never
+//! depends on these clocks.
 
+use crate::api::command::Op;
 use crate::api::view::{Health, HealthCheck};
-use crate::leader::service::Service;
+use crate::leader::service::{ProposalKey, Service};
 use crate::state::MetaState;
 use proto::{NodeId, Span, Time};
 use std::collections::BTreeMap;
@@ -15,6 +16,44 @@ use std::collections::BTreeMap;
 const SKEW_MAX_MS: u64 = 60_000;
 /// Samples older than this are ignored.
 const SAMPLE_MAX_AGE: Span = Span::secs(30);
+
+/// The uptime is committed at least this often. A restart of all metads loses the uncommitted part.
+const TICK_INTERVAL_MS: u64 = 60_000;
+/// The delay before a tick that was not committed is proposed again.
+const TICK_RETRY: Span = Span::secs(5);
+
+/// Counts the cluster's uptime on this process's monotonic clock. Followers count too, so that an election
+/// loses no time.
+#[derive(Debug, Default)]
+pub(crate) struct Uptime {
+    /// The uptime in the replicated state when it was last examined. `None` before the first event.
+    committed_ms: Option<u64>,
+    /// The uptime was `base_ms` at `base_at`.
+    base_ms: u64,
+    base_at: Time,
+    next_tick: Time,
+}
+
+impl Uptime {
+    /// Follows the replicated state. A leader keeps its own count, because the state lags behind that count by
+    /// the time that a commit takes.
+    pub(crate) fn observe(&mut self, now: Time, state: &MetaState, leader: bool) {
+        let committed = state.uptime_ms();
+        let before = self.committed_ms.replace(committed);
+        let is_own = leader && before.is_some_and(|before| (before..=self.at(now)).contains(&committed));
+        if before != Some(committed) && !is_own {
+            (self.base_ms, self.base_at) = (committed, now);
+        }
+    }
+
+    fn at(&self, now: Time) -> u64 {
+        self.base_ms.saturating_add(now.since(self.base_at).as_millis())
+    }
+
+    pub(crate) fn next_wake(&self) -> Time {
+        self.next_tick
+    }
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Clocks {
@@ -42,8 +81,25 @@ impl Clocks {
 }
 
 impl Service {
+    /// Returns the cluster's uptime in milliseconds.
+    pub(crate) fn uptime_ms(&self) -> u64 {
+        self.uptime.at(self.now)
+    }
+
+    /// Commits the uptime if no other command has done so for `TICK_INTERVAL_MS`.
+    pub(crate) fn maintain_uptime(&mut self, state: &MetaState) {
+        if self.now < self.uptime.next_tick {
+            return;
+        }
+        let left = TICK_INTERVAL_MS.saturating_sub(self.uptime_ms().saturating_sub(state.uptime_ms()));
+        self.uptime.next_tick = self.now + Span::millis(left).max(TICK_RETRY);
+        if left == 0 && state.header().cluster.is_some() {
+            self.propose_internal(ProposalKey::Tick, Op::Tick);
+        }
+    }
+
     /// Returns the timestamp for a new command. If the leader's clock is skewed, the nodes' median is used
-    /// instead, so that, for example, a deleted volume still gets its full time in the trash.
+    /// instead.
     pub(crate) fn stamp_ms(&self) -> u64 {
         let ahead = self.clocks.median_ms(self.now).filter(|ms| ms.unsigned_abs() > SKEW_MAX_MS);
         self.wall_ms.saturating_add_signed(ahead.unwrap_or(0))
@@ -69,8 +125,7 @@ impl Service {
             code: "CLOCK_SKEW".into(),
             message: format!("The clock of the metad leader is {by} s {direction} the nodes' clocks"),
             since_ms: None,
-            action: "synchronize the clocks (NTP); trash expiry and snapshot policies are paused until then"
-                .into(),
+            action: "synchronize the clocks (NTP); snapshot policies are paused until then".into(),
         });
     }
 }

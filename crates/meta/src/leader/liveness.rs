@@ -5,6 +5,8 @@
 //!
 //! - A node is down if *this leader* has received no heartbeat from it for a full period, or if it has
 //!   reached fewer than half of its live peers over the data network for that long.
+//!   For a new leader, the period starts with the first heartbeat from any node, because the nodes have to
+//!   find it first.
 //! - A drive is down if its node reports that it failed, or has not served it for a full period.
 //!
 //! A wrong conclusion can affect availability, but never consistency.
@@ -14,6 +16,7 @@ use crate::leader::service::{ProposalKey, Service};
 use crate::state::MetaState;
 use crate::state::apply::flapping::hold_down;
 use crate::state::model::{DownCause, Phase};
+use proto::control::health::{FileSystemSpace, Stall};
 use proto::control::{DriveStatus, SessionState, SessionStatus, WatchUpdate};
 use proto::{BranchId, ChunkIndex, DriveId, Epoch, NodeId, ProcessNumber, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +27,9 @@ pub(crate) const RELEASE_AFTER: Span = Span::secs(10);
 /// A session that is still closing after its detach was committed is fenced after this long.
 const CLOSING_TIMEOUT: Span = Span::secs(3);
 
+/// How long a new leader waits for its first heartbeat before the `node_dead` period starts without one.
+const FIRST_HEARTBEAT_WAIT: Span = Span::secs(8);
+
 /// The most recent heartbeat of a node.
 #[derive(Clone, Debug)]
 pub(crate) struct LastHeartbeat {
@@ -33,6 +39,8 @@ pub(crate) struct LastHeartbeat {
     /// The peers that the node reaches over the data network.
     pub(crate) reaches: BTreeSet<NodeId>,
     pub(crate) sessions: Vec<SessionStatus>,
+    pub(crate) stalls: Vec<Stall>,
+    pub(crate) state_dir: Option<FileSystemSpace>,
 }
 
 /// The latest heartbeats, and the timers of the failure detector.
@@ -47,6 +55,8 @@ pub(crate) struct Liveness {
     unserved_since: BTreeMap<DriveId, Time>,
     /// Since when the state and a node's heartbeats have disagreed on whether a session exists.
     absent_since: BTreeMap<(BranchId, Epoch), Time>,
+    /// When this leader received its first heartbeat.
+    first_heartbeat: Option<Time>,
     next_check: Time,
     /// The nodes that have sent a heartbeat since the last check.
     fresh: BTreeSet<NodeId>,
@@ -54,20 +64,12 @@ pub(crate) struct Liveness {
 
 impl Liveness {
     /// Stores a heartbeat, unless a newer process of the node has already sent one.
-    pub(crate) fn record_heartbeat(
-        &mut self,
-        at: Time,
-        node: NodeId,
-        process: ProcessNumber,
-        drives: Vec<DriveStatus>,
-        reaches: Vec<NodeId>,
-        sessions: Vec<SessionStatus>,
-    ) {
-        if self.heartbeats.get(&node).is_some_and(|h| h.process > process) {
+    pub(crate) fn record_heartbeat(&mut self, node: NodeId, heartbeat: LastHeartbeat) {
+        if self.heartbeats.get(&node).is_some_and(|h| h.process > heartbeat.process) {
             return;
         }
-        let reaches = reaches.into_iter().collect();
-        self.heartbeats.insert(node, LastHeartbeat { at, process, drives, reaches, sessions });
+        self.first_heartbeat.get_or_insert(heartbeat.at);
+        self.heartbeats.insert(node, heartbeat);
         self.fresh.insert(node);
     }
 
@@ -168,7 +170,11 @@ impl Service {
     fn check_node(&mut self, state: &MetaState, id: NodeId, period: Span) {
         let node = &state.nodes()[&id];
         let heartbeat = self.liveness.heartbeats.get(&id);
-        let last = heartbeat.map_or(self.since, |h| h.at.max(self.since));
+        let since = match self.liveness.first_heartbeat {
+            Some(first) => first.max(self.since),
+            None => (self.leader_since + FIRST_HEARTBEAT_WAIT).max(self.since),
+        };
+        let last = heartbeat.map_or(since, |h| h.at.max(since));
         let silent = self.now.since(last) >= period;
         let isolated_since = self.liveness.isolated_since.get(&id).copied();
         let isolated = isolated_since.is_some_and(|t| !silent && self.now.since(t.max(self.since)) >= period);

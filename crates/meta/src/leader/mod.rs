@@ -6,13 +6,14 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | `service`, `requests` | the event loop, and translating requests into commands |
-//! | `liveness`, `clocks`, `corruption` | conclusions drawn from heartbeats |
+//! | `liveness`, `corruption` | conclusions drawn from heartbeats |
+//! | `clocks` | the uptime, and checking the wall clock |
 //! | `watch` | pushing changes to nodes |
 //! | `planner` | placement, healing, draining and balancing |
 //! | `snapshot`, `clone`, `space` | requests that take several steps |
 //! | `consolidate` | freeing the hidden layers that rollbacks leave behind |
 //! | `closing` | requests that wait for a guest or node that has just stopped |
-//! | `policy`, `trash` | actions triggered by the wall clock |
+//! | `policy`, `trash` | actions triggered by the passing of time |
 //! | `recovery` | requesting drive inventories after a metadata restore |
 //! | `stale` | checking that replicas are lost, before a stale one is accepted |
 //! | `status` | read-only views and health checks |

@@ -7,6 +7,7 @@
 
 use crate::api::admin::AdminRequest;
 use crate::api::command::{Op, SnapshotItem};
+use crate::api::counted;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::view::{Health, HealthCheck, PolicyView, PolicyVolume};
 use crate::leader::requests::find_volume;
@@ -14,6 +15,7 @@ use crate::leader::service::{ProposalKey, Service};
 use crate::state::MetaState;
 use crate::state::apply::policy::{RETAINED_MAX, check_policy, scheduled_snapshot_name};
 use crate::state::changelog::Change;
+use crate::state::clock::is_in_future;
 use crate::state::model::{Fill, Phase, Policy, PolicyBinding, PolicyId};
 use proto::{BranchId, DriveId, LogIndex, Span, Time, VolumeId};
 use schedule::{Retention, Schedule, jitter, max_retained};
@@ -179,6 +181,25 @@ impl Service {
         }
     }
 
+    /// Adds a health warning if scheduled snapshots are dated in the future, because retention ignores those.
+    pub(crate) fn future_snapshot_check(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
+        let wall_ms = self.stamp_ms();
+        let mut future = state.snapshots().iter().filter(|(_, snapshot)| {
+            snapshot.policy.is_some_and(|run| is_in_future(run.slot_ms, wall_ms))
+                && state.volumes().contains_key(&snapshot.volume)
+        });
+        let Some(((branch, generation), _)) = future.next() else { return };
+        let (count, example) =
+            (counted(1 + future.count(), "scheduled snapshot"), state.snapshot_name(*branch, *generation));
+        checks.push(HealthCheck {
+health: Health::Warn,
+code: "SNAPSHOT_IN_FUTURE".into(),
+message: format!("{count} dated in the future, such as {example}"),
+since_ms: None,
+action: "correct the clocks if they are behind; otherwise delete these snapshots, because they do not expire".into(),
+});
+    }
+
     fn policy_view(&self, state: &MetaState, id: PolicyId, p: &Policy) -> PolicyView {
         let of = |volume: VolumeId| {
             let binding = &state.policy_bindings()[&(volume, id)];
@@ -189,15 +210,9 @@ impl Service {
                 }
                 Err(next) => (next.unwrap_or(0), None),
             };
-            let ran = binding.last_slot_ms > binding.since_ms;
+
             let (late, blocked_reason) = (waits.is_some(), waits.unwrap_or_default());
-            Some(PolicyVolume {
-                name,
-                last_run_ms: ran.then_some(binding.last_slot_ms),
-                next_run_ms,
-                late,
-                blocked_reason,
-            })
+            Some(PolicyVolume { name, last_run_ms: binding.last_run_ms, next_run_ms, late, blocked_reason })
         };
         PolicyView {
             name: p.name.clone(),
@@ -233,7 +248,7 @@ fn due(policy: &Policy, binding: &PolicyBinding, volume: VolumeId, wall_ms: u64)
     let delay = jitter(volume.0, policy.jitter_ms);
     let now = wall_ms.saturating_sub(delay);
     let last = policy.schedules.iter().filter_map(|s| s.last_until(now)).max();
-    if let Some(slot) = last.filter(|slot| *slot > binding.last_slot_ms) {
+    if let Some(slot) = last.filter(|slot| binding.may_run(*slot, wall_ms)) {
         return Ok(slot);
     }
     let after = now.max(binding.last_slot_ms);

@@ -10,6 +10,7 @@ use crate::api::command::{Op, Plan, Replacement};
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::{check_chunk_shift, check_copies, check_name, check_size};
 use crate::leader::closing::Arrival;
+use crate::leader::liveness::LastHeartbeat;
 use crate::leader::planner::placement::{Candidate, Placer};
 use crate::leader::service::{Service, Token};
 use crate::state::MetaState;
@@ -46,7 +47,9 @@ impl Service {
     }
 
     fn heartbeat(&mut self, state: &MetaState, from: NodeId, request: MetaRequest) -> MetaResponse {
-        let MetaRequest::Heartbeat { node, process, drives, reachable, sessions } = request else {
+        let MetaRequest::Heartbeat { node, process, drives, reachable, sessions, stalls, state_dir } =
+            request
+        else {
             unreachable!("the caller matched the variant")
         };
         // A superseded process reacts by registering again, and that refusal tells its operator the reason.
@@ -59,7 +62,9 @@ impl Service {
         self.resyncs.observe(now, state);
         self.resyncs.record_heartbeat(state, &sessions);
         self.note_corruption(&drives);
-        self.liveness.record_heartbeat(now, node, process, drives, reachable, sessions);
+        let reaches = reachable.into_iter().collect();
+        let heartbeat = LastHeartbeat { at: now, process, drives, reaches, sessions, stalls, state_dir };
+        self.liveness.record_heartbeat(node, heartbeat);
         match removed {
             // This makes the node close the drive.
             Some(drive) => MetaResponse::Refused(MetaRefusal::Removed { drive }),
@@ -81,6 +86,9 @@ impl Service {
                 let guest_seen = branch.and_then(|branch| self.guest_last_seen(state, branch));
                 let op = Op::Attach { volume, node, process, kind, force, holder_unreachable, after };
                 self.propose_attach(token, request, op, guest_seen.map(|at| self.now.since(at)));
+            }
+            MetaRequest::Stopped { node, process } => {
+                self.propose_for_node(token, None, Op::NodeStopped { node, process })
             }
             MetaRequest::Propose { branch, epoch, changes } => {
                 self.propose_for_node(token, None, Op::Propose { branch, epoch, changes });

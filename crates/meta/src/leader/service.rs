@@ -16,7 +16,7 @@ use crate::api::admin::{AdminRequest, AdminResponse};
 use crate::api::answer::Response;
 use crate::api::command::{Command, Op};
 use crate::api::refusal::AdminRefusal;
-use crate::leader::clocks::Clocks;
+use crate::leader::clocks::{Clocks, Uptime};
 use crate::leader::clone::CloneTracker;
 use crate::leader::closing::{Arrival, DelayedRequests};
 use crate::leader::consolidate::Consolidations;
@@ -196,6 +196,7 @@ pub struct Service {
     pub(crate) trash_timer: TrashTimer,
     pub(crate) runs: PolicyScheduler,
     pub(crate) clocks: Clocks,
+    pub(crate) uptime: Uptime,
     pub(crate) spaces: SpaceMeasurements,
     pub(crate) progress: Progress,
     pub(crate) inventory: InventoryRequests,
@@ -220,6 +221,10 @@ pub(crate) enum ProposalKey {
     Purge(proto::VolumeId),
     /// A run of a policy on a volume.
     PolicyRun(proto::VolumeId, PolicyId),
+    /// The start of an automatic balance job.
+    Balance,
+    /// The periodic commit of the uptime.
+    Tick,
 }
 
 impl Service {
@@ -239,6 +244,7 @@ impl Service {
         let before = self.now;
         self.now = self.now.max(now);
         self.wall_ms = wall_ms;
+        self.uptime.observe(self.now, state, self.leader);
         self.notice_own_stall(state, before);
         match event {
             ServiceEvent::Node { from, token, request } => self.node_request(state, from, token, request),
@@ -311,6 +317,7 @@ impl Service {
             .min(self.consolidations.next_wake())
             .min(self.delayed.next_wake())
             .min(self.trash_timer.next_wake())
+            .min(self.uptime.next_wake())
             .min(self.runs.next_wake())
             .min(self.spaces.next_wake())
             .min(self.inventory.next_wake());
@@ -327,6 +334,7 @@ impl Service {
         if !self.leader {
             return;
         }
+        self.maintain_uptime(state);
         self.maintain_liveness(state);
         self.maintain_delayed(state);
         self.maintain_seals(state);
@@ -334,6 +342,7 @@ impl Service {
         self.maintain_consolidations(state);
         self.maintain_trash(state);
         self.maintain_policies(state);
+        self.maintain_auto_balance(state);
         self.maintain_planner(state);
         self.maintain_spaces(state);
         self.maintain_watch(state);
@@ -346,7 +355,7 @@ impl Service {
         self.next_proposal += 1;
         let proposal = Proposal(self.next_proposal);
         self.pending.insert(proposal, waiter);
-        let command = Command { at_ms: self.stamp_ms(), request, op };
+        let command = Command { at_ms: self.stamp_ms(), uptime_ms: self.uptime_ms(), request, op };
         match waiter {
             Waiter::Admin(token) if self.dry_runs.contains(token) => {
                 self.dry_runs.record(token, command, Some(proposal))

@@ -1,7 +1,6 @@
 //! Purges volumes from the trash when their retention expires. The trash itself is `state/apply/trash.rs`.
 //!
-//! Purging destroys data on the strength of the wall clock alone, so it is paused while that clock is not
-//! trusted (`clocks.rs`).
+//! Retention is measured in the cluster's uptime (`state/clock.rs`), so a wrong wall clock cannot shorten it.
 
 use crate::api::command::Op;
 use crate::leader::service::{ProposalKey, Service};
@@ -9,12 +8,8 @@ use crate::state::MetaState;
 use crate::state::model::Trashed;
 use proto::{LogIndex, Span, Time, VolumeId};
 
-/// The longest time between checks, so that changes of the wall clock are noticed.
-const RECHECK_INTERVAL: Span = Span::secs(60);
 /// The delay before a purge that had no effect is proposed again.
 const PURGE_RETRY: Span = Span::secs(5);
-/// The delay before the next check while the wall clock is not trusted.
-const CLOCK_RETRY: Span = Span::secs(5);
 
 /// Decides when the trash is checked next: after any command, or at `next`.
 #[derive(Debug, Default)]
@@ -36,15 +31,10 @@ impl Service {
             return;
         }
         self.trash_timer.seen = state.applied();
-        if !self.clock_is_trusted(state) {
-            self.trash_timer.next = self.now + CLOCK_RETRY;
-            return;
-        }
-        let due = |until: u64| Span::millis(until.saturating_sub(self.wall_ms)).min(RECHECK_INTERVAL);
-        let next =
-            state.trash().values().filter(|t| t.until_ms > self.wall_ms).map(|t| due(t.until_ms)).min();
-        self.trash_timer.next = next.map_or(Time::NEVER, |span| self.now + span);
-        let is_retained = |id: VolumeId, t: &Trashed| t.until_ms > self.wall_ms || state.has_frozen(id);
+        let uptime_ms = self.uptime_ms();
+        let next = state.trash().values().map(|t| t.until_uptime_ms).filter(|until| *until > uptime_ms).min();
+        self.trash_timer.next = next.map_or(Time::NEVER, |until| self.now + Span::millis(until - uptime_ms));
+        let is_retained = |id: VolumeId, t: &Trashed| t.until_uptime_ms > uptime_ms || state.has_frozen(id);
         let expired = state.trash().iter().filter(|(id, t)| !is_retained(**id, t)).map(|(id, _)| *id);
         let expired: Vec<VolumeId> = expired.filter(|id| state.clones_of_volume(*id).is_empty()).collect();
         for volume in expired {

@@ -113,6 +113,10 @@ impl Watch {
     pub(crate) fn is_watched(&self, node: NodeId) -> bool {
         self.watchers.contains_key(&node)
     }
+    /// Returns the process that has the node's stream open.
+    pub(crate) fn watcher(&self, node: NodeId) -> Option<ProcessNumber> {
+        self.watchers.get(&node).copied()
+    }
     /// Starts over with the full state, after a leader change or when the change log has overflowed.
     pub(crate) fn reset(&mut self, state: &MetaState) {
         self.needs_full_state = self.watchers.keys().copied().collect();

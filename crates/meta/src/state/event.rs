@@ -5,6 +5,7 @@
 
 use crate::api::counted;
 use crate::state::MetaState;
+use crate::state::clock::JUMP_HOLD_MS;
 use crate::state::model::{DownCause, Fill};
 use crate::state::rows::Key;
 use crate::state::settings::format_ms;
@@ -46,6 +47,7 @@ pub enum Severity {
 pub enum EventKind {
     ClusterCreated { name: String },
     SettingChanged { key: String, value: String },
+    ClockJumped { from_ms: u64, to_ms: u64 },
     NodeAdded { name: String },
     NodeRemoved { name: String },
     NodeReadmitted { name: String },
@@ -112,6 +114,7 @@ impl EventKind {
         match self {
             EventKind::ClusterCreated { .. } => "ClusterCreated",
             EventKind::SettingChanged { .. } => "SettingChanged",
+            EventKind::ClockJumped { .. } => "ClockJumped",
             EventKind::NodeAdded { .. } => "NodeAdded",
             EventKind::NodeRemoved { .. } => "NodeRemoved",
             EventKind::NodeReadmitted { .. } => "NodeReadmitted",
@@ -181,6 +184,7 @@ impl EventKind {
             | EventKind::StaleAccepted { .. }
             | EventKind::DriveUsage { fill: Some(Fill::Critical | Fill::Full), .. } => Severity::Error,
             EventKind::DriveUsage { fill: Some(Fill::Warn), .. }
+            | EventKind::ClockJumped { .. }
             | EventKind::NodeDown { .. }
             | EventKind::DriveDown { .. }
             | EventKind::Released { .. }
@@ -210,6 +214,14 @@ impl fmt::Display for EventKind {
         match self {
             EventKind::ClusterCreated { name } => write!(f, "Created cluster {name}"),
             EventKind::SettingChanged { key, value } => write!(f, "Set {key} to {value}"),
+            EventKind::ClockJumped { from_ms, to_ms } => write!(
+                f,
+                "The clock jumped from {} to {}{}; policies delete no snapshots for {}",
+                format_date(*from_ms),
+                format_date(*to_ms),
+                if to_ms > from_ms { ", or no metad ran in between" } else { "" },
+                format_ms(JUMP_HOLD_MS)
+            ),
             EventKind::NodeAdded { name } => write!(f, "Added node {name}"),
             EventKind::NodeRemoved { name } => write!(f, "Removed node {name}"),
             EventKind::NodeReadmitted { name } => {
@@ -220,6 +232,9 @@ impl fmt::Display for EventKind {
             }
             EventKind::NodeDown { name, cause: DownCause::Isolated } => {
                 write!(f, "Node {name} is down: it reaches fewer than half of its peers")
+            }
+            EventKind::NodeDown { name, cause: DownCause::Stopped } => {
+                write!(f, "Node {name} was stopped")
             }
             EventKind::NodeUp { name, down_ms } => {
                 write!(f, "Node {name} is up after {}", format_ms(*down_ms))

@@ -11,11 +11,12 @@
 //!
 //! - Every row change goes through `mark_dirty`, so the changes that `apply` returns are enough for
 //!   [`MetaState::load`] to rebuild an identical state.
-//! - A refused command changes nothing except the applied index and the response cache.
+//! - A refused command changes nothing except the applied index, the clock and the response cache.
 
 pub(crate) mod apply;
 pub(crate) mod changelog;
 pub mod chunks;
+pub(crate) mod clock;
 mod dedup;
 pub mod event;
 mod index;
@@ -139,6 +140,7 @@ impl MetaState {
     pub fn apply(&mut self, index: LogIndex, command: &Command) -> Outcome {
         assert!(index > self.header.applied, "log entries must be applied once and in order");
         self.header.applied = index;
+        self.advance_clock(command.at_ms, command.uptime_ms);
         let cached = command.request.and_then(|r| self.cached_response(r));
         let response = cached.unwrap_or_else(|| {
             let response = self.dispatch(command);

@@ -1,8 +1,10 @@
 //! The row types of the replicated state: nodes, drives, volumes, branches, snapshots, policies and jobs.
 //!
 //! Rows are stored with postcard, which encodes by position, so fields and variants must never be reordered.
-//! All fields that end in `_ms` and denote a point in time are Unix milliseconds.
+//! All fields that end in `_ms` and denote a point in time are Unix milliseconds, except that those ending
+//! in `uptime_ms` are values of [`MetaState::uptime_ms`](crate::MetaState::uptime_ms).
 
+use crate::state::clock::ClusterClock;
 use proto::control::{SessionKind, SessionSettings};
 use proto::limits::{COPIES_DEFAULT, min_in_sync_default};
 use proto::{
@@ -23,9 +25,11 @@ pub struct Header {
     /// The high bits of every new epoch. Each metadata restore increments it, so that new epochs exceed those
     /// that the lost metadata may have issued.
     pub lineage: u8,
+    /// The wall clock and the uptime of the newest command.
+    pub clock: ClusterClock,
     /// When the last mass failure (more than a third of the nodes down) ended. Nodes that are still down get
     /// the full `down_out` interval from this time.
-    pub mass_failure_ended_ms: u64,
+    pub mass_failure_ended_uptime_ms: u64,
     /// The last node ID allocated.
     pub last_node: u32,
     /// The last volume ID allocated.
@@ -64,6 +68,8 @@ pub enum DownCause {
     NoHeartbeat,
     /// The node reaches fewer than half of its peers over the data network.
     Isolated,
+    /// blockd was shut down cleanly.
+    Stopped,
 }
 
 /// A machine that runs blockd.
@@ -82,6 +88,10 @@ pub struct Node {
     pub process: ProcessNumber,
     /// When and why the node was marked down. `None` while it is up.
     pub down: Option<(u64, DownCause)>,
+    /// When the node was last marked down.
+    pub down_uptime_ms: u64,
+    /// The newest process that has reported a clean shutdown.
+    pub stopped: Option<ProcessNumber>,
     /// Counts changes of the up/down state and of the process. Liveness commands carry the value that the
     /// proposer saw, so delayed commands are ignored.
     pub changes: u64,
@@ -90,9 +100,16 @@ pub struct Node {
     /// When the node was added.
     pub added_ms: u64,
     /// When the node last came up.
-    pub up_ms: u64,
+    pub up_uptime_ms: u64,
     /// How many times in a row the node had gone down when it last came up. Used for flap damping.
     pub flap_count: u8,
+}
+
+impl Node {
+    /// Returns whether the node's newest known process has shut down cleanly.
+    pub fn is_stopped(&self) -> bool {
+        self.stopped.is_some_and(|stopped| stopped >= self.process)
+    }
 }
 
 /// A drive that stores replicas.
@@ -112,6 +129,8 @@ pub struct Drive {
     pub rolled_back: bool,
     /// When the drive itself was marked down. The state of its node is not reflected here.
     pub down: Option<u64>,
+    /// When the drive itself was last marked down.
+    pub down_uptime_ms: u64,
     /// Counts state changes, like [`Node::changes`].
     pub changes: u64,
     /// The drive accepts no new replicas, and its existing replicas are moved elsewhere.
@@ -201,8 +220,12 @@ pub struct Trashed {
     pub volume: Volume,
     /// When the volume was deleted.
     pub trashed_ms: u64,
-    /// The volume is purged after this time, once no clone depends on it.
+    /// The log index of the deletion, which orders volumes of the same name.
+    pub trashed_index: LogIndex,
+    /// The date that was announced for the end of the retention.
     pub until_ms: u64,
+    /// The volume is purged from this time on, once no clone depends on it.
+    pub until_uptime_ms: u64,
 }
 
 /// Identifies a snapshot policy. Displayed as `p1`, `p2` and so on.
@@ -234,9 +257,11 @@ pub struct Policy {
 /// The binding of a policy to a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PolicyBinding {
-    /// When the policy was attached.
-    pub since_ms: u64,
-    /// The last slot that was run. Equal to `since_ms` before the first run.
+    /// The log index at which the policy was attached. It identifies the binding.
+    pub attached: LogIndex,
+    /// The slot of the last run whose snapshot was sealed.
+    pub last_run_ms: Option<u64>,
+    /// The last slot that was started. Before the first run, it is the time of the attachment.
     pub last_slot_ms: u64,
     /// The previous value of `last_slot_ms`, which is restored if the run's seal is aborted.
     pub previous_slot_ms: u64,
@@ -256,6 +281,8 @@ pub struct Quota {
 pub struct PolicyOrigin {
     /// The policy, which may have been deleted since.
     pub policy: PolicyId,
+    /// The binding under which the policy ran; see [`PolicyBinding::attached`].
+    pub binding: LogIndex,
     /// The scheduled time of the run.
     pub slot_ms: u64,
 }
@@ -350,7 +377,7 @@ pub struct Branch {
     pub unhealthy_since: Option<u64>,
     /// Permission for one node to open the volume while it is attached on another.
     pub migration: Option<MigrationPermit>,
-    /// After a handover, the target node and the time until which only that node may attach a guest.
+    /// After a handover, the target node and the uptime until which only that node may attach a guest.
     pub reserved_for: Option<(NodeId, u64)>,
 }
 
@@ -360,6 +387,8 @@ pub struct MigrationPermit {
     /// The node that may open the volume.
     pub to: NodeId,
     /// When the permit expires, so that a forgotten permit has no effect later.
+    pub until_uptime_ms: u64,
+    /// The date that corresponded to `until_uptime_ms` when the permit was given, for display.
     pub until_ms: u64,
     /// The node takes the volume over without the cooperation of the current holder.
     pub force: bool,
@@ -438,14 +467,14 @@ impl Branch {
     pub fn parent_link(&self) -> Option<Level> {
         self.parent.filter(|_| self.parent_linked)
     }
-    /// Returns the node on which a guest is attached, or for which the volume is reserved at time `at`.
-    pub fn in_use_on(&self, at: u64) -> Option<NodeId> {
-        let reserved = self.reserved_for.filter(|(_, until)| at <= *until).map(|(node, _)| node);
+    /// Returns the node on which a guest is attached, or for which the volume is reserved at the given uptime.
+    pub fn in_use_on(&self, uptime_ms: u64) -> Option<NodeId> {
+        let reserved = self.reserved_for.filter(|(_, until)| uptime_ms <= *until).map(|(node, _)| node);
         self.guest().map(|s| s.node).or(reserved)
     }
-    /// Returns the migration permit unless it has expired at time `at`.
-    pub fn pending_migration(&self, at: u64) -> Option<MigrationPermit> {
-        self.migration.filter(|permit| at <= permit.until_ms)
+    /// Returns the migration permit unless it has expired at the given uptime.
+    pub fn pending_migration(&self, uptime_ms: u64) -> Option<MigrationPermit> {
+        self.migration.filter(|permit| uptime_ms <= permit.until_uptime_ms)
     }
     /// Returns the current session if it serves a guest.
     pub fn guest(&self) -> Option<&Session> {
@@ -481,6 +510,8 @@ pub struct Snapshot {
     pub labels: BTreeMap<String, String>,
     /// The snapshot cannot be deleted before this time. 0 if it is not protected.
     pub protect_until_ms: u64,
+    /// The protection also lasts until this time, so that a jump of the wall clock cannot end it.
+    pub protect_until_uptime_ms: u64,
     /// When the snapshot was requested.
     pub created_ms: u64,
     /// The snapshot is a temporary fork point that administrators do not see. It is removed when a clone is
@@ -491,6 +522,18 @@ pub struct Snapshot {
     /// The branch's epoch when the seal completed, or the default epoch if a guest was attached. While the
     /// branch still has this epoch, the snapshot equals the volume.
     pub sealed_in: Epoch,
+}
+
+impl Snapshot {
+    /// Returns the date until which the snapshot is protected, or `None` if both clocks have passed the end of
+    /// its protection.
+    pub(crate) fn protected_until(&self, wall_ms: u64, uptime_ms: u64) -> Option<u64> {
+        if self.protect_until_ms > wall_ms {
+            return Some(self.protect_until_ms);
+        }
+        let left = self.protect_until_uptime_ms.saturating_sub(uptime_ms);
+        (left > 0).then(|| wall_ms.saturating_add(left))
+    }
 }
 
 /// The work that a background job does.

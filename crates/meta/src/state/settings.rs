@@ -27,6 +27,10 @@ pub struct Settings {
     pub critical_percent: u64,
     /// The interval in which every drive is scrubbed once, in milliseconds. 0 disables scrubbing.
     pub scrub_ms: u64,
+    /// Whether the leader starts balance jobs by itself.
+    pub auto_balance: bool,
+    /// The provisioned space, in percent of the capacity, above which a health warning is raised. 0 disables it.
+    pub overcommit_percent: u64,
 }
 impl Default for Settings {
     fn default() -> Settings {
@@ -38,6 +42,8 @@ impl Default for Settings {
             warn_percent: 80,
             critical_percent: 90,
             scrub_ms: SCRUB_DEFAULT.as_millis(),
+            auto_balance: true,
+            overcommit_percent: 400,
         }
     }
 }
@@ -60,10 +66,16 @@ pub enum Setting {
     CriticalPercent(u64),
     /// See [`Settings::scrub_ms`].
     Scrub(u64),
+    /// See [`Settings::auto_balance`].
+    AutoBalance(bool),
+    /// See [`Settings::overcommit_percent`].
+    OvercommitPercent(u64),
 }
 
 const MS_PER_DAY: u64 = 86_400_000;
-/// For each setting: its key, minimum, maximum, and whether it is a duration (in ms) or a percentage.
+/// The key of the only setting that is a switch.
+const AUTO_BALANCE: &str = "auto_balance";
+/// For each numeric setting: its key, minimum, maximum, and whether it is a duration (in ms) or a percentage.
 const LIMITS: &[(&str, u64, u64, bool)] = &[
     ("down_out", 5_000, 30 * MS_PER_DAY, true),
     ("node_dead", 1_500, 60_000, true),
@@ -72,6 +84,7 @@ const LIMITS: &[(&str, u64, u64, bool)] = &[
     ("warn_percent", 1, 99, false),
     ("critical_percent", 1, 99, false),
     ("scrub", 0, 365 * MS_PER_DAY, true),
+    ("overcommit_percent", 0, 100_000, false),
 ];
 // One missed heartbeat must never mark a node down.
 const _: () = assert!(LIMITS[1].1 >= 3 * HEARTBEAT_INTERVAL.as_millis());
@@ -85,8 +98,14 @@ impl Setting {
     /// Refuses an unknown key, or a value that is malformed or out of range. The refusal lists what is
     /// allowed.
     pub fn parse(key: &str, value: &str) -> Result<Setting, AdminRefusal> {
+        if key == AUTO_BALANCE {
+            return match value {
+                "on" | "off" => Ok(Setting::AutoBalance(value == "on")),
+                _ => Err(AdminRefusal::BadSwitch { key: key.to_owned(), value: value.to_owned() }),
+            };
+        }
         let Some(&(name, low, high, duration)) = LIMITS.iter().find(|t| t.0 == key) else {
-            let known = LIMITS.iter().map(|t| t.0.to_owned()).collect();
+            let known = LIMITS.iter().map(|t| t.0).chain([AUTO_BALANCE]).map(str::to_owned).collect();
             return Err(AdminRefusal::UnknownSetting { key: key.to_owned(), known });
         };
         let number = if duration { parse_ms(value) } else { value.trim_end_matches('%').parse().ok() };
@@ -105,6 +124,7 @@ impl Setting {
             "warn_percent" => Setting::WarnPercent(n),
             "critical_percent" => Setting::CriticalPercent(n),
             "scrub" => Setting::Scrub(n),
+            "overcommit_percent" => Setting::OvercommitPercent(n),
             _ => Setting::FullPercent(n),
         })
     }
@@ -119,6 +139,8 @@ impl Setting {
             Setting::WarnPercent(_) => "warn_percent",
             Setting::CriticalPercent(_) => "critical_percent",
             Setting::Scrub(_) => "scrub",
+            Setting::AutoBalance(_) => AUTO_BALANCE,
+            Setting::OvercommitPercent(_) => "overcommit_percent",
         }
     }
     /// Formats the value so that [`Setting::parse`] accepts it.
@@ -127,13 +149,26 @@ impl Setting {
             Setting::DownOut(n) | Setting::NodeDead(n) | Setting::Trash(n) | Setting::Scrub(n) => {
                 format_ms(n)
             }
-            Setting::FullPercent(n) | Setting::WarnPercent(n) | Setting::CriticalPercent(n) => n.to_string(),
+            Setting::FullPercent(n)
+            | Setting::WarnPercent(n)
+            | Setting::CriticalPercent(n)
+            | Setting::OvercommitPercent(n) => n.to_string(),
+            Setting::AutoBalance(on) => if on { "on" } else { "off" }.to_owned(),
         }
     }
 }
 
 impl Settings {
-    pub(crate) fn set(&mut self, setting: Setting) {
+    /// Changes one setting, unless drives would then be full before they raise a warning.
+    pub(crate) fn set(&mut self, setting: Setting) -> Result<(), AdminRefusal> {
+        let (warn, full) = match setting {
+            Setting::WarnPercent(warn) => (warn, self.full_percent),
+            Setting::FullPercent(full) => (self.warn_percent, full),
+            _ => (self.warn_percent, self.full_percent),
+        };
+        if warn > full {
+            return Err(AdminRefusal::WarnAboveFull { warn, full });
+        }
         match setting {
             Setting::DownOut(n) => self.down_out_ms = n,
             Setting::NodeDead(n) => self.node_dead_ms = n,
@@ -142,7 +177,10 @@ impl Settings {
             Setting::WarnPercent(n) => self.warn_percent = n,
             Setting::CriticalPercent(n) => self.critical_percent = n,
             Setting::Scrub(n) => self.scrub_ms = n,
+            Setting::AutoBalance(on) => self.auto_balance = on,
+            Setting::OvercommitPercent(n) => self.overcommit_percent = n,
         }
+        Ok(())
     }
     /// Returns every setting with its current value.
     pub fn all(&self) -> Vec<Setting> {
@@ -154,6 +192,8 @@ impl Settings {
             Setting::WarnPercent(self.warn_percent),
             Setting::CriticalPercent(self.critical_percent),
             Setting::Scrub(self.scrub_ms),
+            Setting::AutoBalance(self.auto_balance),
+            Setting::OvercommitPercent(self.overcommit_percent),
         ]
     }
     /// Returns the usage level of a drive that is `percent` full. A drive keeps its `previous` level down to

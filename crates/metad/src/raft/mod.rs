@@ -11,6 +11,7 @@ mod log_store;
 pub(crate) mod network;
 pub(crate) mod responsiveness;
 pub(crate) mod snapshot;
+pub(crate) mod state_dirs;
 pub(crate) mod state_machine;
 #[cfg(test)]
 mod suite;

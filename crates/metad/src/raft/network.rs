@@ -6,6 +6,7 @@
 use super::addresses::Addresses;
 use super::responsiveness::Responsiveness;
 use super::snapshot::SnapshotFile;
+use super::state_dirs::StateDirs;
 use super::types::{MetadId, Raft, SnapshotMeta, StorageIOError, Types, Vote};
 use api::v1::raft_service_client::RaftServiceClient;
 use api::v1::snapshot_part::Part;
@@ -19,6 +20,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, OptionalSend, Snapshot};
+use proto::control::health::FileSystemSpace;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -70,6 +72,7 @@ pub struct Transport {
     pub cluster: ClusterCell,
     pub responsiveness: Responsiveness,
     pub addresses: Addresses,
+    pub state_dirs: StateDirs,
     pub raft: RaftCell,
     /// While set, no log entries and heartbeats are sent. It starts set, because a restarted leader resumes its
     /// role before it knows whether the others can still connect to it.
@@ -77,12 +80,13 @@ pub struct Transport {
 }
 
 impl Transport {
-    pub fn new(id: MetadId) -> Transport {
+    pub fn new(id: MetadId, state_dirs: StateDirs) -> Transport {
         Transport {
             id,
             cluster: ClusterCell::default(),
             responsiveness: Responsiveness::default(),
             addresses: Addresses::default(),
+            state_dirs,
             raft: RaftCell::default(),
             muted: Arc::new(AtomicBool::new(true)),
         }
@@ -293,6 +297,10 @@ impl RaftNetwork<Types> for Peer {
         let call = self.transport.request(self.to, encode(&rpc), option.hard_ttl());
         self.transport.responsiveness.record_request(self.to, Instant::now());
         let result = self.client()?.append(call).await;
+        if let Ok(response) = result.as_ref().map(tonic::Response::get_ref) {
+            let space = FileSystemSpace { free: response.state_dir_free, total: response.state_dir_total };
+            self.transport.state_dirs.record(self.to, space);
+        }
         let response = self.decode_response::<_, RaftError<MetadId>>(result)?;
         self.transport.responsiveness.record_response(self.to);
         response.map_err(|e| RPCError::RemoteError(RemoteError::new(self.to, e)))

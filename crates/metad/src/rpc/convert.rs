@@ -31,19 +31,22 @@ fn health(h: Health) -> i32 {
     .into()
 }
 
+pub fn check(check: meta::view::HealthCheck) -> v1::HealthCheck {
+    v1::HealthCheck {
+        health: health(check.health),
+        code: check.code,
+        text: check.message,
+        since_ms: check.since_ms,
+        action: check.action,
+    }
+}
+
 /// Combines the cluster's status from `meta` with the health of the Raft group.
 pub fn status(
     view: ClusterView,
     metad: v1::MetadInfo,
     (mut checks, metads_survive): (Vec<v1::HealthCheck>, bool),
 ) -> v1::ClusterStatus {
-    let check = |c: meta::view::HealthCheck| v1::HealthCheck {
-        health: health(c.health),
-        code: c.code,
-        text: c.message,
-        since_ms: c.since_ms,
-        action: c.action,
-    };
     let worst = checks.iter().map(|c| c.health).max().unwrap_or_default();
     checks.extend(view.checks.into_iter().map(check));
     v1::ClusterStatus {

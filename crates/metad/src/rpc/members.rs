@@ -4,9 +4,9 @@
 //! group its quorum.
 
 use super::dry_run;
-use super::internal;
 use super::leadership::Leadership;
 use super::quorum::{self, Peer};
+use super::{convert, internal};
 use crate::raft::network::{Transport, channel, cluster_bytes};
 use crate::raft::types::{MetadId, Metrics, Raft};
 use api::v1::cluster_service_client::ClusterServiceClient;
@@ -144,7 +144,15 @@ impl Members {
     /// Returns the failed health checks of the group, and whether it would survive the loss of another metad.
     pub fn health(&self, wall_ms: u64) -> (Vec<HealthCheck>, bool) {
         let metrics: Metrics = self.leadership.metrics();
-        quorum::assess(voter_sets(&metrics), &self.peers(&metrics), wall_ms)
+        let peers = self.peers(&metrics);
+        let (mut checks, survives) = quorum::assess(voter_sets(&metrics), &peers, wall_ms);
+        for id in peers.keys() {
+            let space = if *id == self.id { self.transport.state_dirs.own() } else { self.transport.state_dirs.of_peer(*id) };
+            let check =
+                space.and_then(|space| meta::view::HealthCheck::of_state_dir(&format!("metad {id}"), space));
+            checks.extend(check.map(convert::check));
+        }
+        (checks, survives)
     }
 
     /// Returns the metads that share a machine with the node at `address` and that the quorum depends on.
@@ -161,7 +169,13 @@ impl Members {
             let matched =
                 metrics.replication.as_ref().and_then(|r| r.get(id)).map(|l| l.map_or(0, |l| l.index));
             let lag = matched.map_or(0, |l| last.saturating_sub(l));
-            let unresponsive = unresponsive.get(id).copied().filter(|_| *id != self.id);
+            // A new leader must not count on a peer, least of all its predecessor, before the peer has responded.
+            let unheard = metrics.replication.as_ref().is_some_and(|r| r.get(id) == Some(&None));
+            let unresponsive = unresponsive
+                .get(id)
+                .copied()
+                .or(unheard.then_some(Duration::ZERO))
+                .filter(|_| *id != self.id);
             (*id, Peer { id: *id, address: node.addr.clone(), lag, unresponsive })
         };
         metrics.membership_config.membership().nodes().map(peer).collect()

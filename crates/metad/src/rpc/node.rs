@@ -32,6 +32,7 @@ pub fn shutting_down(_: ShuttingDown) -> Status {
 fn sender(request: &MetaRequest) -> NodeId {
     match request {
         MetaRequest::Heartbeat { node, .. }
+        | MetaRequest::Stopped { node, .. }
         | MetaRequest::Attach { node, .. }
         | MetaRequest::DriveMounted { node, .. }
         | MetaRequest::Inventory { node, .. }

@@ -121,14 +121,16 @@ impl RaftService for RaftRpc {
         let call = request.into_inner();
         self.check(call.envelope.as_ref()).await?;
         let payload = network::append(&self.raft, &call.payload).await?;
-        Ok(Response::new(RaftResponse { payload }))
+        let (state_dir_free, state_dir_total) =
+            self.transport.state_dirs.own().map_or((0, 0), |space| (space.free, space.total));
+        Ok(Response::new(RaftResponse { payload, state_dir_free, state_dir_total }))
     }
 
     async fn vote(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
         let call = request.into_inner();
         self.check(call.envelope.as_ref()).await?;
         let payload = network::vote(&self.raft, &call.payload).await?;
-        Ok(Response::new(RaftResponse { payload }))
+        Ok(Response::new(RaftResponse { payload, ..RaftResponse::default() }))
     }
 
     async fn probe(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
@@ -156,6 +158,6 @@ impl RaftService for RaftRpc {
         };
         self.check(head.envelope.as_ref()).await?;
         let payload = self.receive(head, parts).await?;
-        Ok(Response::new(RaftResponse { payload }))
+        Ok(Response::new(RaftResponse { payload, ..RaftResponse::default() }))
     }
 }

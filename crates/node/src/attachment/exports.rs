@@ -300,8 +300,12 @@ impl Attachments {
 
     /// Handles a request from an export.
     pub fn on_guest_request(&mut self, cx: &mut Context, export: ExportId, request: GuestRequest) {
-        let request =
-            PendingRequest { requester: Requester::Export(export), ticket: request.ticket, op: request.op };
+        let request = PendingRequest {
+            requester: Requester::Export(export),
+            ticket: request.ticket,
+            op: request.op,
+            arrived: cx.now,
+        };
         match self.by_export.get(&export).and_then(|id| self.all.get_mut(id)) {
             Some(attachment) => attachment.submit(cx, request),
             None => self.fail(cx, &request),

@@ -158,7 +158,9 @@ impl Attachments {
             return Err(Refusal::Invalid);
         }
         let (requester, ticket) = (Requester::Peer(source, branch), Ticket(frame.token));
-        attachment.submit(cx, PendingRequest { requester, ticket, op: GuestOp::Read { offset, len } });
+        let request =
+            PendingRequest { requester, ticket, op: GuestOp::Read { offset, len }, arrived: cx.now };
+        attachment.submit(cx, request);
         Ok(())
     }
 

@@ -37,6 +37,7 @@ mod migration;
 mod remote;
 mod requests;
 mod session;
+mod stalls;
 mod verify;
 
 pub(crate) use context::Context;
@@ -301,7 +302,7 @@ impl Attachments {
 
     /// Submits the next range of each running verification to the session of its branch.
     pub fn advance_verifications(&mut self, cx: &mut Context) {
-        for (branch, request) in cx.verifications.take_next_ranges() {
+        for (branch, request) in cx.verifications.take_next_ranges(cx.now) {
             match self.by_branch.get(&branch).and_then(|id| self.all.get_mut(id)) {
                 Some(attachment) => attachment.submit(cx, request),
                 None => cx.complete(&request, Err(GuestError::SessionClosed)),

@@ -4,7 +4,7 @@
 //!
 //! Invariant: until it completes, a request is either queued or in flight, never both.
 
-use proto::{BranchId, ExportId, RequestId, Ticket};
+use proto::{BranchId, ExportId, RequestId, Ticket, Time};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use store::Source;
 use volume::{GuestOp, GuestRequest};
@@ -26,6 +26,8 @@ pub(super) struct PendingRequest {
     /// The requester's ticket. Sessions get a different one, because tickets of different exports can collide.
     pub ticket: Ticket,
     pub op: GuestOp,
+    /// When the request arrived. Resubmitting it does not change this.
+    pub arrived: Time,
 }
 
 /// The pending requests of an attachment.
@@ -48,6 +50,13 @@ impl Requests {
 
     pub fn abandoned_writes(&self) -> usize {
         self.abandoned_writes.len()
+    }
+
+    /// Returns when the oldest pending request of an export arrived.
+    pub fn oldest_guest_request(&self) -> Option<Time> {
+        let is_guest = |request: &&PendingRequest| matches!(request.requester, Requester::Export(_));
+        let oldest = [self.in_flight.values().find(is_guest), self.queued.iter().find(is_guest)];
+        oldest.into_iter().flatten().map(|request| request.arrived).min()
     }
 
     pub fn enqueue(&mut self, request: PendingRequest) {

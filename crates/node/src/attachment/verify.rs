@@ -7,7 +7,7 @@ use super::requests::{PendingRequest, Requester};
 use crate::event::Notice;
 use crate::outbox::Outbox;
 use crate::status::VerifyState;
-use proto::{BranchId, RequestId, Ticket};
+use proto::{BranchId, RequestId, Ticket, Time};
 use std::collections::{BTreeMap, VecDeque};
 use volume::{GuestError, GuestOp, GuestReply};
 
@@ -53,13 +53,13 @@ impl Verifications {
     }
 
     /// Returns a request for the next range of each verification that has none in flight.
-    pub(super) fn take_next_ranges(&mut self) -> Vec<(BranchId, PendingRequest)> {
+    pub(super) fn take_next_ranges(&mut self, now: Time) -> Vec<(BranchId, PendingRequest)> {
         let next_range = |id| {
             let state = self.all.get(&id)?;
             let len = RANGE_BYTES.min(state.total_bytes - state.verified_bytes);
             let op = GuestOp::Verify { offset: state.verified_bytes, len };
             let requester = Requester::Verification(id);
-            Some((state.branch, PendingRequest { requester, ticket: Ticket(0), op }))
+            Some((state.branch, PendingRequest { requester, ticket: Ticket(0), op, arrived: now }))
         };
         self.ready.drain(..).filter_map(next_range).collect()
     }

@@ -5,6 +5,7 @@ use crate::metad::Purpose;
 use crate::outbox::Task;
 use proto::Time;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
+use proto::limits::HEARTBEAT_INTERVAL;
 use volume::ReaderEvent;
 
 impl Node {
@@ -12,9 +13,11 @@ impl Node {
         self.metad.send_heartbeat(now, &mut self.outbox, || MetaRequest::Heartbeat {
             node: self.params.node,
             process: self.params.process,
-            drives: self.drives.heartbeat_statuses(),
+            drives: self.drives.heartbeat_statuses(now.0 / HEARTBEAT_INTERVAL.0),
             reachable: self.links.reachable_peers(),
             sessions: self.attachments.heartbeat_statuses(&self.verifications),
+            stalls: self.attachments.stalls(now),
+            state_dir: None,
         });
     }
 

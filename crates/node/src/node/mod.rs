@@ -356,7 +356,7 @@ impl Node {
 
     /// Describes the drives as they are reported to metad in heartbeats.
     pub fn drives(&self) -> Vec<DriveStatus> {
-        self.drives.heartbeat_statuses()
+        self.drives.heartbeat_statuses(0)
     }
 
     /// Returns the stores of the mounted drives.

@@ -427,7 +427,7 @@ impl Drive {
     }
 
     /// Describes the drive for a heartbeat. Returns `None` if it was never mounted, is closed or was removed.
-    pub(super) fn heartbeat_status(&self) -> Option<DriveStatus> {
+    pub(super) fn heartbeat_status(&self, round: u64) -> Option<DriveStatus> {
         let mount = self.mount.as_ref().filter(|_| self.failure != Some(Failure::Removed))?;
         let DriveHello { drive, failed, serving, in_doubt } = self.hello()?;
         let mut status = DriveStatus {
@@ -442,12 +442,15 @@ impl Drive {
             in_doubt,
             bad_blocks: Vec::new(),
             scrub_percent: 0,
+            largest: Vec::new(),
         };
         if self.is_mounted() {
             let usage = self.store.usage();
             let bytes = |extents: u32| u64::from(extents) * EXTENT as u64;
-            let free = usage.free_extents.saturating_sub(usage.credited_extents);
-            (status.capacity, status.used) = (bytes(usage.extents), bytes(usage.extents - free));
+
+            (status.capacity, status.used) =
+                (bytes(usage.extents), bytes(usage.extents - usage.free_extents));
+            status.largest = self.store.largest_replicas(round);
             (status.free_replica_slots, status.bad_blocks) = (usage.replicas_left, self.store.damage());
             let scrub_percent = u64::from(usage.scrub_position) * 100 / u64::from(usage.extents.max(1));
             status.scrub_percent = u8::try_from(scrub_percent).unwrap_or(100);

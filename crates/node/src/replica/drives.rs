@@ -311,9 +311,9 @@ impl Drives {
         self.all.iter().filter_map(Drive::hello).collect()
     }
 
-    /// Describes the drives for a heartbeat.
-    pub fn heartbeat_statuses(&self) -> Vec<DriveStatus> {
-        self.all.iter().filter_map(Drive::heartbeat_status).collect()
+    /// Describes the drives for a heartbeat. `round` is passed to [`Store::largest_replicas`].
+    pub fn heartbeat_statuses(&self, round: u64) -> Vec<DriveStatus> {
+        self.all.iter().filter_map(|drive| drive.heartbeat_status(round)).collect()
     }
 
     pub fn views(&self) -> Vec<DriveView> {

@@ -11,6 +11,7 @@ mod corruption;
 mod drives;
 mod failures;
 mod harness;
+mod health;
 mod migration;
 mod resume;
 mod sessions;

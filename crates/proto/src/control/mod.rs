@@ -6,10 +6,12 @@
 //!
 //! Postcard encodes by position, so every change to the layout of these types must increment [`CONTROL_VERSION`].
 
+pub mod health;
 pub mod inventory;
 pub mod space;
 
 use crate::configuration::{Configuration, Member};
+use crate::control::health::{FileSystemSpace, Stall};
 use crate::ids::{
     BranchId, ChunkIndex, ConfigNumber, DriveId, Epoch, Generation, Incarnation, JobId, LogIndex, MountId,
     NodeId, ProcessNumber, RequestId, VolumeId,
@@ -93,7 +95,7 @@ pub struct DriveStatus {
     pub serving: bool,
     /// The space available for data, in bytes.
     pub capacity: u64,
-    /// The space used by data, in bytes.
+    /// The space used by data, in bytes. Space that is only promised to sessions does not count.
     pub used: u64,
     /// The bytes that were added to the device after it was formatted, and that the drive cannot use. The I/O
     /// layer fills this in, because only it sees the device's current size.
@@ -108,6 +110,23 @@ pub struct DriveStatus {
     pub bad_blocks: Vec<BadBlockCount>,
     /// The progress of the current scrub pass, in percent.
     pub scrub_percent: u8,
+    /// Up to [`LARGEST_REPLICAS_MAX`] of the replicas that use the most space, largest first, from which metad
+    /// chooses when it balances. A drive with very many replicas examines another part of them each time.
+    pub largest: Vec<ReplicaSize>,
+}
+
+/// The maximum length of [`DriveStatus::largest`].
+pub const LARGEST_REPLICAS_MAX: usize = 32;
+
+/// The space that one replica uses on its drive.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReplicaSize {
+    /// The replica's branch.
+    pub branch: BranchId,
+    /// The chunk's index within its branch.
+    pub chunk: ChunkIndex,
+    /// The space in bytes, including that of snapshots.
+    pub bytes: u64,
 }
 
 /// The current number of bad blocks of one branch on one drive.
@@ -282,6 +301,17 @@ pub enum MetaRequest {
         reachable: Vec<NodeId>,
         /// The state of the node's sessions.
         sessions: Vec<SessionStatus>,
+        /// The volumes whose guests on this node are waiting for I/O.
+        stalls: Vec<Stall>,
+        /// The file system of the node's state directory. The I/O layer fills this in.
+        state_dir: Option<FileSystemSpace>,
+    },
+    /// Reports that blockd has shut down cleanly and is about to exit. The response is [`MetaResponse::Ok`].
+    Stopped {
+        /// The sending node.
+        node: NodeId,
+        /// The sender's process number.
+        process: ProcessNumber,
     },
     /// Starts a new session. The response is [`MetaResponse::Attached`], or [`MetaResponse::RemoteSession`] during a
     /// live migration.
@@ -505,6 +535,8 @@ impl MetaRequest {
             MetaRequest::Attach { .. } | MetaRequest::Created { .. } | MetaRequest::DriveMounted { .. } => {
                 Span::secs(3)
             }
+            // A host that shuts down may take the metad leader with it, so this outlasts an election.
+            MetaRequest::Stopped { .. } => Span::secs(2),
             _ => Span::secs(1),
         }
     }

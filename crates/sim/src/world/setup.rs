@@ -42,6 +42,8 @@ impl World {
         self.metad.apply_directly(Op::SettingSet {
             setting: meta::Setting::Scrub(self.scenario.scrub.as_millis()),
         });
+        // A fault lowers `full_percent`, which may not fall below `warn_percent`.
+        self.metad.apply_directly(Op::SettingSet { setting: meta::Setting::WarnPercent(50) });
         if self.scenario.drift.iter().any(|d| *d != 0) {
             self.counts.fault(Fault::ClockDrift);
         }

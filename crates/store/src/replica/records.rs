@@ -279,6 +279,11 @@ impl Records {
         self.replicas.iter().map(|(key, replica)| (ReplicaIndex::new(key), replica))
     }
 
+    /// Returns a bound above all replica indexes.
+    pub fn replica_index_end(&self) -> usize {
+        self.replicas.capacity()
+    }
+
     pub fn branches(&self) -> impl Iterator<Item = &Branch> {
         self.branches.iter().map(|(_, branch)| branch)
     }

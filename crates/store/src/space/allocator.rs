@@ -141,10 +141,6 @@ impl Allocator {
         self.credits
     }
 
-    pub fn is_space_low(&self) -> bool {
-        self.space_low
-    }
-
     /// Returns the number of free extents for which guests get no credits.
     pub fn headroom(&self, disk: &Disk) -> u64 {
         emergency_reserve(disk).max(u64::from(disk.layout.extents) * u64::from(100 - self.full_percent) / 100)

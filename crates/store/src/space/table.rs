@@ -473,10 +473,17 @@ impl Table {
 #[derive(Default)]
 pub struct ExtentIndex {
     leaves: Vec<Option<Box<[PhysicalExtent; LEAF]>>>,
+    /// The number of physical extents in all chains. Zero markers do not count.
+    linked: u32,
 }
 const LEAF: usize = 64;
 
 impl ExtentIndex {
+    /// Returns the number of physical extents that the replica occupies.
+    pub fn physical_extents(&self) -> u32 {
+        self.linked
+    }
+
     /// Returns the newest entry of the extent's chain, or [`PhysicalExtent::NONE`].
     pub fn get(&self, extent: u32) -> PhysicalExtent {
         let at = extent as usize;
@@ -555,6 +562,7 @@ impl Table {
         let older = older.map_or(PhysicalExtent::NONE, |(older, _)| older);
         self.get_mut(physical).older = older;
         self.redirect(index, extent, older, physical);
+        index.linked += u32::from(!physical.is_marker());
         true
     }
 
@@ -600,6 +608,8 @@ impl Table {
             if marker.chains == 0 {
                 self.markers.remove(marker_key(physical));
             }
+        } else {
+            index.linked -= 1;
         }
     }
 

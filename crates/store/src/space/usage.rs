@@ -4,9 +4,14 @@
 use crate::ids::{PhysicalExtent, ReplicaIndex};
 use crate::state::Disk;
 use crate::store::Store;
-use proto::limits::BLOCKS_PER_EXTENT;
+use proto::control::{LARGEST_REPLICAS_MAX, ReplicaSize};
+use proto::limits::{BLOCKS_PER_EXTENT, EXTENT};
 use proto::message::{Usage, ViewUsage};
 use proto::{BranchId, ChunkIndex, Generation, Generations, Incarnation, Refusal};
+
+/// The number of replicas that one call of [`Store::largest_replicas`] examines, so that it takes only tens of
+/// microseconds on a drive of any size.
+const SAMPLE_REPLICAS: usize = 2048;
 
 /// Accumulates the space usage of one replica for a given set of views. See [`Store::count_usage`].
 #[derive(Clone, Debug)]
@@ -63,6 +68,40 @@ impl UsageCounter {
 }
 
 impl Store {
+    /// Returns up to [`LARGEST_REPLICAS_MAX`] replicas that use the most space, largest first. Empty replicas are
+    /// omitted.
+    ///
+    /// Successive values of `round` examine different parts of a drive with very many replicas, and choose
+    /// differently among replicas of equal size.
+    pub fn largest_replicas(&self, round: u64) -> Vec<ReplicaSize> {
+        let Some(disk) = &self.cx.disk else { return Vec::new() };
+        let end = disk.records.replica_index_end();
+        let stride = end.div_ceil(SAMPLE_REPLICAS).max(1);
+        let first = usize::try_from(round % stride as u64).unwrap_or(0);
+        let size = |index: usize| {
+            let index = ReplicaIndex::new(index);
+            let replica = disk.records.try_replica(index).filter(|_| disk.records.is_live(index))?;
+            let bytes = u64::from(replica.index.physical_extents()) * EXTENT as u64;
+            (bytes > 0).then_some(ReplicaSize {
+                branch: replica.record.branch,
+                chunk: replica.record.chunk,
+                bytes,
+            })
+        };
+        let mut sizes: Vec<ReplicaSize> = (first..end).step_by(stride).filter_map(size).collect();
+        let rank = |size: &ReplicaSize| {
+            // Multiplying by 2^64 divided by the golden ratio scatters consecutive numbers.
+            let scatter = |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            (std::cmp::Reverse(size.bytes), scatter(scatter(size.branch.0 ^ round) ^ u64::from(size.chunk.0)))
+        };
+        if sizes.len() > LARGEST_REPLICAS_MAX {
+            sizes.select_nth_unstable_by_key(LARGEST_REPLICAS_MAX, rank);
+            sizes.truncate(LARGEST_REPLICAS_MAX);
+        }
+        sizes.sort_unstable_by_key(rank);
+        sizes
+    }
+
     /// Adds a replica's extents to `counter`, starting at logical extent `from`.
     ///
     /// `budget` is reduced by the number of table entries examined. If it runs out, the result is the extent

@@ -15,6 +15,7 @@ mod operations;
 mod phases;
 mod reconfigure;
 mod responses;
+mod stall;
 mod status;
 mod writes;
 

@@ -274,6 +274,8 @@ fn neither_of_two_full_drives_is_dropped() {
     world.run_rounds(800);
     assert_eq!((result_of(&world, ticket), world.metad.chunks[0].in_sync_count()), (None, 3));
     assert!(world.hosts[0].session.wait_reasons().any(|r| r == WaitReason::Space));
+    let diagnosis = world.hosts[0].session.diagnose_stall(world.now, proto::Time::ZERO);
+    assert_eq!(diagnosis, (proto::control::health::StallCause::NoSpace, vec![NodeId(2), NodeId(3)]));
     world.drive(DriveId(20)).refuse_writes = None;
     world.run_rounds(60);
     assert_eq!(

@@ -19,8 +19,9 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The run fails if the threshold cannot be changed for this long.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Creates and fills the ballast volume.
+/// Creates and fills the ballast volume, and lowers `warn_percent` so that `full_percent` can follow.
 pub fn ballast(handle: &ClusterHandle) -> Result<()> {
+    handle.ctl(&["cluster", "config", "set", "warn_percent=50"])?;
     handle.ctl(&["volume", "create", "ballast", "--size", &BALLAST.to_string()])?;
     handle.ctl(&["volume", "wait", "ballast"])?;
     let mut client = Client::connect(&Uri::unix(handle.socket(1), "ballast"), Settings::default())?;

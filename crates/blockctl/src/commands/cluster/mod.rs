@@ -75,7 +75,8 @@ pub enum Command {
     Status,
     /// Start a job that spreads replicas evenly over the drives.
     ///
-    /// A balance also starts automatically when a drive is added.
+    /// A balance also starts automatically when a drive is added or fills up much faster than others, unless
+    /// the setting `auto_balance` is off.
     #[command(after_help = examples!("cluster balance"))]
     Balance,
     /// List replicas that belong to no volume, and volumes that metad does not know.
@@ -176,6 +177,7 @@ pub enum Config {
     #[command(after_help = examples!(
         "cluster config set down_out=30m",
         "cluster config set warn_percent=70",
+        "cluster config set auto_balance=off",
     ))]
     Set {
         /// Setting and its new value. `cluster config get` lists the settings.

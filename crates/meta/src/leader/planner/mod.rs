@@ -12,6 +12,7 @@
 
 mod balance;
 pub(super) mod capacity;
+mod loads;
 pub mod placement;
 mod provision;
 
@@ -129,8 +130,8 @@ impl Service {
             // A drive that its node reports as failed is closed and will not return by itself, so it is out
             // immediately.
             let failed = self.liveness.drive(d.node, *id).is_some_and(|s| s.failed);
-            let lost = d.down.is_some_and(|t| failed || expired(t))
-                || node.and_then(|n| n.down).is_some_and(|(t, _)| expired(t));
+            let lost = (d.down.is_some() && (failed || expired(d.down_uptime_ms)))
+                || node.is_some_and(|n| n.down.is_some() && expired(n.down_uptime_ms));
             emptied || (lost && !mass_failure)
         };
         let is_full = |id: &DriveId| {
@@ -147,12 +148,12 @@ impl Service {
         }
     }
 
-    /// Returns the seconds until a node or drive that went down at `since` (Unix ms) becomes out.
+    /// Returns the seconds until a node or drive that went down at the uptime `since` becomes out.
     pub(crate) fn seconds_until_out(&self, state: &MetaState, since: u64) -> u64 {
         let down_out = state.settings().down_out_ms;
-        let due = (state.down_out_start(since) + down_out).saturating_sub(self.stamp_ms());
-        // After a cluster-wide outage, nodes appear to have been down for long although they are about to
-        // boot.
+        let due = (state.down_out_start(since) + down_out).saturating_sub(self.uptime_ms());
+        // After a long time without a leader, nodes appear to have been down for long although they are about
+        // to boot.
         let led_ms = self.now.since(self.leader_since).as_millis();
         let booting = down_out.min(BOOT_GRACE.as_millis()).saturating_sub(led_ms);
         due.max(booting).div_ceil(1000)

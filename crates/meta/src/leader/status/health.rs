@@ -10,8 +10,9 @@ use crate::api::view::{ClusterView, Health, HealthCheck, total};
 use crate::leader::planner::DriveConditions;
 use crate::leader::planner::capacity::Capacity;
 use crate::leader::service::Service;
+use crate::leader::status::overcommit::capacity_check;
 use crate::state::MetaState;
-use crate::state::model::Fill;
+use crate::state::model::{DownCause, Fill};
 use proto::text::format_size;
 use proto::{BranchId, DriveId};
 use std::collections::BTreeSet;
@@ -46,13 +47,18 @@ impl Service {
         let totals = self.totals(state, &conditions);
         let mut checks = Vec::new();
         frozen_checks(state, &mut checks);
+        self.stall_checks(state, &mut checks);
         self.volume_checks(&totals, &mut checks);
         self.node_checks(state, &conditions, &mut checks);
         self.drive_checks(state, &conditions, &mut checks);
         self.growth_checks(state, &mut checks);
+        self.report_checks(state, &mut checks);
         self.clock_check(&mut checks);
         self.run_checks(state, &mut checks);
+        self.future_snapshot_check(state, &mut checks);
         let space: Vec<(u64, u64)> = state.drives().keys().map(|d| self.space(state, *d)).collect();
+        let (capacity, used) = (total(space.iter().map(|s| s.0)), total(space.iter().map(|s| s.1)));
+        checks.extend(capacity_check(state, capacity, used));
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         Ok(ClusterView {
             id: cluster.id,
@@ -66,8 +72,8 @@ impl Service {
             drives_up: count(state.drives().keys().filter(|d| !state.drive_down(**d)).count()),
             volumes: count(state.volumes().len()),
             volumes_unhealthy: totals.degraded_listed,
-            capacity: total(space.iter().map(|s| s.0)),
-            used: total(space.iter().map(|s| s.1)),
+            capacity,
+            used,
             provisioned: total(state.branches().values().map(|b| b.geometry.size)),
             resync_left: totals.left,
             resync_rate: totals.rate,
@@ -162,7 +168,7 @@ impl Service {
 
     fn node_checks(&self, state: &MetaState, conditions: &DriveConditions, checks: &mut Vec<HealthCheck>) {
         for (id, node) in state.nodes() {
-            let Some((since, _)) = node.down else { continue };
+            let Some((since, cause)) = node.down else { continue };
             if let Some(left) = self.hold_down_left(state, *id) {
                 checks.push(HealthCheck {
                     health: Health::Warn,
@@ -180,7 +186,7 @@ impl Service {
                 });
                 continue;
             }
-            let left = self.seconds_until_out(state, since);
+            let left = self.seconds_until_out(state, node.down_uptime_ms);
             let drives = state.drives().iter().filter(|(_, d)| d.node == *id).map(|(d, _)| *d).collect();
             let room = self.capacity_to_evacuate(state, conditions, &drives);
             let plan = match left {
@@ -195,7 +201,10 @@ impl Service {
             checks.push(HealthCheck {
                 health: Health::Warn,
                 code: "NODE_DOWN".into(),
-                message: format!("Node {} is down", node.name),
+                message: match cause {
+                    DownCause::Stopped => format!("Node {} was stopped", node.name),
+                    DownCause::NoHeartbeat | DownCause::Isolated => format!("Node {} is down", node.name),
+                },
                 since_ms: Some(since),
                 action,
             });
@@ -217,6 +226,12 @@ impl Service {
                     .into(),
             });
         }
+    }
+
+    /// Returns whether the drive's node is reporting, but not that the drive works.
+    fn is_unserved(&self, state: &MetaState, id: DriveId) -> bool {
+        let report = self.current_report(state, state.drives()[&id].node);
+        report.is_some_and(|report| !report.drives.iter().any(|d| d.drive == id && d.serving && !d.failed))
     }
 
     /// Adds at most one check per drive, for its most serious problem.
@@ -245,6 +260,9 @@ impl Service {
                         "replace the drive (blockctl drive add, drain and remove)",
                     ),
                 ))
+            } else if self.is_unserved(state, *id) {
+                let action = "this is normal for a few seconds after blockd starts; otherwise see its log";
+                Some((Health::Warn, "DRIVE_NOT_SERVING", "is not serving".to_owned(), action.to_owned()))
             } else if let Some((fill, since)) = drive.fill {
                 since_ms = Some(since);
                 let (capacity, used) = self.space(state, *id);

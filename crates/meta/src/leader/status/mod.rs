@@ -6,7 +6,9 @@
 
 mod health;
 mod ok_to_stop;
+mod overcommit;
 pub(super) mod progress;
+mod reports;
 pub(super) mod resyncs;
 
 use crate::api::admin::{AdminRequest, AdminResponse};
@@ -251,7 +253,7 @@ impl Service {
                 faults => faults,
             },
             session: session_view(state, row, status),
-            migration: row.pending_migration(self.wall_ms),
+            migration: row.pending_migration(self.uptime_ms()),
             resync_left: resync.map_or(0, |s| s.resync_left),
             resync_moved: self.resyncs.moved(volume.branch),
             resync_rate: resync.map_or(0, |s| s.resync_rate),
@@ -324,6 +326,10 @@ impl Service {
                     "rebuild is paused: more than a third of the nodes are down".to_owned()
                 }
                 _ => {
+                    let since = known.and_then(|d| match d.down {
+                        Some(_) => Some(d.down_uptime_ms),
+                        None => state.nodes().get(&d.node).map(|node| node.down_uptime_ms),
+                    });
                     let left = since.map_or(0, |t| self.seconds_until_out(state, t));
                     let plan = format!("rebuild on other nodes starts in {left} s unless it returns");
                     capacity.describe(plan, &instead)
@@ -356,7 +362,9 @@ pub(crate) fn snapshot_view(state: &MetaState, key: (BranchId, Generation)) -> O
         created_ms: s.created_ms,
         group: s.group.map_or(0, |g| g.0),
         labels: s.labels.clone(),
-        protect_until_ms: s.protect_until_ms,
+        protect_until_ms: s
+            .protected_until(state.header().clock.wall_ms(), state.uptime_ms())
+            .unwrap_or(s.protect_until_ms),
         clones: state.clones_of(key),
         policy: s.policy.map(|made| policy_label(state, made.policy)),
         unconfirmed: u32::try_from(state.drives_with_pending_list(key.0).len()).unwrap_or(u32::MAX),

@@ -33,22 +33,27 @@ impl MetaState {
         known().filter(|n| n.down.is_some()).count() * 3 > known().count()
     }
     /// Records the end of a mass failure. `before` is whether there was one before the nodes changed.
-    pub(crate) fn note_mass_failure_end(&mut self, at: u64, before: bool) {
+    pub(crate) fn note_mass_failure_end(&mut self, before: bool) {
         if before && !self.is_mass_failure() {
-            self.header.mass_failure_ended_ms = at;
+            self.header.mass_failure_ended_uptime_ms = self.uptime_ms();
         }
     }
-    /// Returns when the `down_out` interval starts for a node or drive that went down at `since` (Unix ms).
+    /// Returns when the `down_out` interval starts for a node or drive that went down at `since`. Both
+    /// are uptimes.
     pub(crate) fn down_out_start(&self, since: u64) -> u64 {
-        since.max(self.header.mass_failure_ended_ms)
+        since.max(self.header.mass_failure_ended_uptime_ms)
     }
 
     /// Returns how many times in a row the node has gone down, including the current outage.
     pub fn flap_count(&self, id: NodeId) -> u8 {
         let Some(node) = self.nodes.get(&id) else { return 0 };
-        let Some((since, _)) = node.down else { return node.flap_count };
-        let before = if since.saturating_sub(node.up_ms) >= STABLE_AFTER_MS { 0 } else { node.flap_count };
-        let in_mass_failure = self.is_mass_failure() || self.header.mass_failure_ended_ms >= since;
+        if node.down.is_none() {
+            return node.flap_count;
+        }
+        let since = node.down_uptime_ms;
+        let before =
+            if since.saturating_sub(node.up_uptime_ms) >= STABLE_AFTER_MS { 0 } else { node.flap_count };
+        let in_mass_failure = self.is_mass_failure() || self.header.mass_failure_ended_uptime_ms >= since;
         if in_mass_failure || node.process.0 == 0 { before } else { before.saturating_add(1) }
     }
 }

@@ -43,15 +43,21 @@ impl MetaState {
         if let Some(node) = to.filter(|n| !self.nodes.contains_key(n)) {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: node.to_string() });
         }
+        let uptime_ms = self.uptime_ms();
         let row = self.branches.get_mut(&branch).expect("a volume has a branch");
-        if to.is_none() && row.pending_migration(at).is_none() {
+        if to.is_none() && row.pending_migration(uptime_ms).is_none() {
             return Err(AdminRefusal::NoMigration { name });
         }
         let attached = row.guest().is_some();
-        let from = row.in_use_on(at);
+        let from = row.in_use_on(uptime_ms);
         let target = to.filter(|to| from.is_some_and(|from| from != *to));
-        let until_ms = at + PERMIT_VALID_MS;
-        row.migration = target.map(|to| MigrationPermit { to, until_ms, force: force.is_some() });
+        let until_uptime_ms = uptime_ms + PERMIT_VALID_MS;
+        row.migration = target.map(|to| MigrationPermit {
+            to,
+            until_uptime_ms,
+            until_ms: at + PERMIT_VALID_MS,
+            force: force.is_some(),
+        });
         let epoch = row.epoch;
         self.mark_dirty(Key::Branch(branch));
         if let (Some(from), Some(to)) = (from, to)
@@ -70,21 +76,17 @@ impl MetaState {
             let row = self.branches.get_mut(&branch).expect("looked up above");
             row.note_guest(node, row.epoch);
             row.handover_chain_start = row.epoch;
-            row.reserved_for = Some((node, at + RESERVATION_MS));
+            row.reserved_for = Some((node, uptime_ms + RESERVATION_MS));
         }
         Ok(AdminResponse::ConditionMet(target.is_some()))
     }
 
     /// Consumes the node's permit, if it has one, and returns the location of the current session.
-    pub(crate) fn admit_remote_attachment(
-        &mut self,
-        at: u64,
-        branch: BranchId,
-        node: NodeId,
-    ) -> Option<MetaResponse> {
+    pub(crate) fn admit_remote_attachment(&mut self, branch: BranchId, node: NodeId) -> Option<MetaResponse> {
+        let uptime_ms = self.uptime_ms();
         let name = self.branch_name(branch);
         let row = self.branches.get_mut(&branch)?;
-        row.migration.filter(|m| m.to == node && at <= m.until_ms)?;
+        row.migration.filter(|m| m.to == node && uptime_ms <= m.until_uptime_ms)?;
         let holder = row.guest()?.node;
         if row.phase != Phase::Ready {
             // The session does not expose the new size yet.
@@ -98,9 +100,9 @@ impl MetaState {
     }
 
     /// Returns whether the node has a valid forced permit.
-    pub(crate) fn may_take_over(&self, at: u64, branch: BranchId, node: NodeId) -> bool {
+    pub(crate) fn may_take_over(&self, branch: BranchId, node: NodeId) -> bool {
         let target = self.branches.get(&branch).and_then(|b| b.migration);
-        target.is_some_and(|m| m.force && m.to == node && at <= m.until_ms)
+        target.is_some_and(|m| m.force && m.to == node && self.uptime_ms() <= m.until_uptime_ms)
     }
 
     /// Detaches the session cleanly and reserves the volume for node `to`.
@@ -114,9 +116,10 @@ impl MetaState {
         let from = self.branches.get(&branch).and_then(|b| b.guest()).map(|s| s.node);
         let response = self.apply_detach(at, branch, epoch, true);
         if let (Some(from), MetaResponse::Ok) = (from, &response) {
+            let until = self.uptime_ms() + RESERVATION_MS;
             let row = self.branches.get_mut(&branch).expect("it had a session");
             row.note_handover(from, to);
-            row.reserved_for = Some((to, at + RESERVATION_MS));
+            row.reserved_for = Some((to, until));
             self.mark_dirty(Key::Branch(branch));
             let name = self.branch_name(branch);
             let (from, to) = (self.node_name(from), self.node_name(to));

@@ -2,7 +2,8 @@
 //!
 //! `MetaState::dispatch` routes each operation to an `apply_*` method. The handlers share these conventions:
 //!
-//! - `at` is the command's timestamp in Unix milliseconds. It is the only time that a handler may use.
+//! - `at` is the command's timestamp in Unix milliseconds. It only dates things. A timer uses
+//!   `MetaState::uptime_ms`, because the wall clock can jump.
 //! - A handler validates everything before it changes anything, so a refusal leaves the state untouched.
 //! - After changing a row, a handler calls `mark_dirty` to have it stored and updates the index. It calls
 //!   `record_change` if the leader has to react, and `log_event` if administrators should know.
@@ -43,11 +44,13 @@ impl MetaState {
                 Response::Admin(self.apply_cluster_init(at, *cluster, name, token))
             }
             Op::SettingSet { setting } => Response::Admin(self.apply_setting(at, *setting)),
+            Op::Tick => Response::Internal(true),
             Op::NodeAdd { .. }
             | Op::NodeRegister { .. }
             | Op::NodeDrain { .. }
             | Op::NodeRemove { .. }
             | Op::NodeReadmit { .. }
+            | Op::NodeStopped { .. }
             | Op::NodeDown { .. }
             | Op::NodeUp { .. } => self.dispatch_node(at, op),
             Op::DriveAdd { .. }

@@ -40,7 +40,7 @@ impl MetaState {
     }
 
     pub(crate) fn apply_setting(&mut self, at: u64, setting: Setting) -> Decision {
-        self.settings.set(setting);
+        self.settings.set(setting)?;
         self.mark_dirty(Key::Settings);
         self.record_change(Change::Settings);
         self.log_event(
@@ -61,6 +61,7 @@ impl MetaState {
             Op::NodeDrain { node, drain } => Response::Admin(self.apply_node_drain(at, *node, *drain)),
             Op::NodeReadmit { node } => Response::Admin(self.apply_node_readmit(at, *node)),
             Op::NodeRemove { node } => Response::Admin(self.apply_node_remove(at, *node)),
+            Op::NodeStopped { node, process } => Response::Internal(self.apply_node_stopped(*node, *process)),
             Op::NodeDown { node, expected_changes, cause } => {
                 Response::Internal(self.apply_node_down(at, *node, *expected_changes, *cause))
             }
@@ -129,10 +130,12 @@ impl MetaState {
             process: ProcessNumber(0),
             // The node is marked up after its first heartbeat.
             down: Some((at, DownCause::NoHeartbeat)),
+            down_uptime_ms: self.uptime_ms(),
+            stopped: None,
             changes: 0,
             drain: false,
             added_ms: at,
-            up_ms: 0,
+            up_uptime_ms: 0,
             flap_count: 0,
         };
         self.nodes.insert(id, node);
@@ -239,7 +242,7 @@ impl MetaState {
             self.set_assigned(branch, None);
         }
         self.nodes.remove(&id);
-        self.note_mass_failure_end(at, was_mass_failure);
+        self.note_mass_failure_end(was_mass_failure);
         self.index.node_names.remove(&name);
         self.mark_dirty(Key::Node(id));
         self.record_change(Change::Nodes);
@@ -247,12 +250,25 @@ impl MetaState {
         Ok(AdminResponse::Done)
     }
 
+    /// Records a clean shutdown. The node is marked down only after `node_dead`, like any other, so that a quick
+    /// restart neither counts as a flap nor changes any assignment.
+    fn apply_node_stopped(&mut self, id: NodeId, process: ProcessNumber) -> bool {
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.stopped < Some(process)) else {
+            return false;
+        };
+        node.stopped = Some(process);
+        self.mark_dirty(Key::Node(id));
+        true
+    }
+
     fn apply_node_down(&mut self, at: u64, id: NodeId, seen: u64, cause: DownCause) -> bool {
+        let uptime_ms = self.uptime_ms();
         let Some(node) = self.nodes.get_mut(&id) else { return false };
         if node.changes != seen || node.down.is_some() {
             return false;
         }
-        node.down = Some((at, cause));
+        let cause = if node.is_stopped() { DownCause::Stopped } else { cause };
+        (node.down, node.down_uptime_ms) = (Some((at, cause)), uptime_ms);
         node.changes += 1;
         let name = node.name.clone();
         self.mark_dirty(Key::Node(id));
@@ -269,18 +285,19 @@ impl MetaState {
         if node.down.is_none() && process == node.process {
             return false;
         }
+        let uptime_ms = self.uptime_ms();
         let (flap_count, was_mass_failure) = (self.flap_count(id), self.is_mass_failure());
         let node = self.nodes.get_mut(&id).expect("just seen");
         let came_back = node.down.take();
         if came_back.is_some() {
-            (node.up_ms, node.flap_count) = (at, flap_count);
+            (node.up_uptime_ms, node.flap_count) = (uptime_ms, flap_count);
         }
         node.changes += 1;
         node.process = process;
         let name = node.name.clone();
         self.mark_dirty(Key::Node(id));
         self.record_change(Change::Nodes);
-        self.note_mass_failure_end(at, was_mass_failure);
+        self.note_mass_failure_end(was_mass_failure);
         if let Some((since, _)) = came_back {
             self.log_event(at, EventKind::NodeUp { name, down_ms: at.saturating_sub(since) });
         }
@@ -308,6 +325,7 @@ impl MetaState {
             mounts: Vec::new(),
             rolled_back: false,
             down: None,
+            down_uptime_ms: 0,
             changes: 0,
             retired: false,
             unknown: 0,
@@ -428,11 +446,12 @@ impl MetaState {
     }
 
     fn apply_drive_down(&mut self, at: u64, id: DriveId, seen: u64) -> bool {
+        let uptime_ms = self.uptime_ms();
         let Some(drive) = self.drives.get_mut(&id) else { return false };
         if drive.changes != seen || drive.down.is_some() {
             return false;
         }
-        drive.down = Some(at);
+        (drive.down, drive.down_uptime_ms) = (Some(at), uptime_ms);
         drive.changes += 1;
         let node = drive.node;
         self.mark_dirty(Key::Drive(id));

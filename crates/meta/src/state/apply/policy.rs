@@ -4,6 +4,9 @@
 //! or delayed run has no effect. Expired snapshots are deleted by the command that seals the newer one. A
 //! policy counts and deletes only its own snapshots, and spares those that are protected or have clones.
 //!
+//! Slots are dates, so a jump of the wall clock affects them. A last slot that lies in the future does not stop
+//! the policy. Retention ignores snapshots that are dated in the future, and pauses after a jump.
+//!
 //! A quota reserves space for the snapshots that the attached policies will eventually retain, unless it is
 //! `manual_only`. Attaching a policy or taking a manual snapshot is refused if it would break that
 //! reservation. A scheduled run therefore never fails because of a quota.
@@ -16,6 +19,7 @@ use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::apply::seal::SnapshotOwner;
 use crate::state::changelog::Change;
+use crate::state::clock::is_in_future;
 use crate::state::event::EventKind;
 use crate::state::model::{Policy, PolicyBinding, PolicyId, PolicyOrigin, Quota, Snapshot, SnapshotState};
 use crate::state::rows::Key;
@@ -32,6 +36,13 @@ pub const RETAINED_MAX: u64 = 1000;
 const NAME_SUFFIX_LEN: usize = 16;
 /// The maximum number of names listed in a refusal.
 const NAMES_SHOWN_MAX: usize = 10;
+
+impl PolicyBinding {
+    /// Returns whether a slot is still to be run when the wall clock shows `wall_ms`.
+    pub(crate) fn may_run(&self, slot_ms: u64, wall_ms: u64) -> bool {
+        slot_ms > self.last_slot_ms || (slot_ms <= wall_ms && is_in_future(self.last_slot_ms, wall_ms))
+    }
+}
 
 impl MetaState {
     pub(crate) fn dispatch_policy(&mut self, at: u64, op: &Op) -> Decision {
@@ -105,8 +116,13 @@ impl MetaState {
         }
         let policy = policy.name.clone();
         // Slots before the attachment do not count as missed.
-        self.policy_bindings
-            .insert((volume, id), PolicyBinding { since_ms: at, last_slot_ms: at, previous_slot_ms: at });
+        let binding = PolicyBinding {
+            attached: self.applied(),
+            last_run_ms: None,
+            last_slot_ms: at,
+            previous_slot_ms: at,
+        };
+        self.policy_bindings.insert((volume, id), binding);
         self.mark_dirty(Key::PolicyUse(volume, id));
         self.record_change(Change::Policies);
         self.log_event(at, EventKind::PolicyAttached { policy, name });
@@ -160,7 +176,7 @@ impl MetaState {
     /// detached and attached again count as manual, because detaching promised to keep them.
     fn is_manual(&self, s: &Snapshot) -> bool {
         let uses = |m: &PolicyOrigin| {
-            self.policy_bindings.get(&(s.volume, m.policy)).is_some_and(|u| u.since_ms < m.slot_ms)
+            self.policy_bindings.get(&(s.volume, m.policy)).is_some_and(|u| u.attached == m.binding)
         };
         !s.policy.as_ref().is_some_and(uses)
     }
@@ -187,13 +203,13 @@ impl MetaState {
             return Err(no_policy(id));
         }
         let key = (item.volume, id);
-        let ran_ms = self.policy_bindings.get(&key).map(|u| u.last_slot_ms);
-        if ran_ms.is_none_or(|ran| slot_ms <= ran) {
+        let Some(binding) = self.policy_bindings.get(&key).filter(|binding| binding.may_run(slot_ms, at))
+        else {
             // The policy was detached in the meantime, or this slot has already run.
             return Err(AdminRefusal::Changed { name: self.live_name(item.volume)? });
-        }
+        };
         check_name(&item.name)?;
-        let origin = PolicyOrigin { policy: id, slot_ms };
+        let origin = PolicyOrigin { policy: id, binding: binding.attached, slot_ms };
         let response = self.begin_seal(
             at,
             std::slice::from_ref(item),
@@ -218,11 +234,22 @@ impl MetaState {
         }
     }
 
-    /// Deletes the policy's expired snapshots of a volume. Called when a newer one has been sealed.
-    pub(crate) fn apply_retention(&mut self, at: u64, volume: VolumeId, id: PolicyId) {
-        let Some(since_ms) = self.policy_bindings.get(&(volume, id)).map(|u| u.since_ms) else { return };
-        let Some(policy) = self.policies.get(&id) else { return };
-        let counts = |m: &PolicyOrigin| m.policy == id && m.slot_ms > since_ms;
+    /// Records a run whose snapshot has been sealed, and deletes the snapshots that this has made expire.
+    pub(crate) fn on_run_sealed(&mut self, at: u64, volume: VolumeId, origin: PolicyOrigin) {
+        let binding = self.policy_bindings.get_mut(&(volume, origin.policy));
+        let Some(binding) = binding.filter(|binding| binding.attached == origin.binding) else { return };
+        binding.last_run_ms = Some(origin.slot_ms);
+        self.mark_dirty(Key::PolicyUse(volume, origin.policy));
+        if !self.header.clock.jumped_recently() {
+            self.apply_retention(at, volume, origin);
+        }
+    }
+
+    fn apply_retention(&mut self, at: u64, volume: VolumeId, newest: PolicyOrigin) {
+        let Some(policy) = self.policies.get(&newest.policy) else { return };
+        // A snapshot that is dated after the newest one would take the place of a current one for as long as its
+        // date is ahead. It is not deleted either, because the present clock may be the wrong one.
+        let counts = |m: &PolicyOrigin| m.binding == newest.binding && m.slot_ms <= newest.slot_ms;
         let of = |s: &Snapshot| s.policy.filter(|m| counts(m) && s.state == SnapshotState::Sealed);
         let (keys, slots): (Vec<(BranchId, Generation)>, Vec<u64>) =
             self.snapshots_of(volume).filter_map(|(key, s)| Some((key, of(s)?.slot_ms))).unzip();
@@ -230,7 +257,8 @@ impl MetaState {
         let mut names = Vec::new();
         let surplus: Vec<_> = (0..keys.len()).filter(|i| !kept.contains(i)).map(|i| keys[i]).collect();
         for key in surplus {
-            let free = self.snapshots[&key].protect_until_ms <= at && self.clones_of(key).is_empty();
+            let free = self.snapshots[&key].protected_until(at, self.uptime_ms()).is_none()
+                && self.clones_of(key).is_empty();
             if !free {
                 continue;
             }

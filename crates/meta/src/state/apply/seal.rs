@@ -13,6 +13,7 @@ use crate::api::command::SnapshotItem;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::{check_labels, check_name};
 use crate::state::MetaState;
+use crate::state::apply::snapshot::check_protection;
 use crate::state::changelog::Change;
 use crate::state::event::EventKind;
 use crate::state::model::{Phase, PolicyOrigin, Seal, Snapshot, SnapshotState};
@@ -44,6 +45,7 @@ impl MetaState {
         protect_until_ms: u64,
     ) -> Result<AdminResponse, AdminRefusal> {
         check_labels(labels)?;
+        check_protection(at, protect_until_ms)?;
         for item in items {
             check_name(&item.name)?;
             self.check_quota(item.volume)?;
@@ -70,6 +72,7 @@ impl MetaState {
             self.check_item(item)?;
         }
         let group = (items.len() > 1).then_some(self.header.applied);
+        let protect_until_uptime_ms = self.protection_uptime(at, protect_until_ms);
         let started = items.iter().map(|item| {
             let row = self.branches.get_mut(&item.branch).expect("checked above");
             let generation = row.generation;
@@ -85,6 +88,7 @@ impl MetaState {
                 group,
                 labels: labels.clone(),
                 protect_until_ms,
+                protect_until_uptime_ms,
                 created_ms: at,
                 hidden,
                 policy: if let SnapshotOwner::Policy(origin) = owner { Some(origin) } else { None },
@@ -238,7 +242,7 @@ impl MetaState {
             self.log_event(at, EventKind::SnapshotSealed { names });
         }
         for (volume, origin) in origin {
-            self.apply_retention(at, volume, origin.policy);
+            self.on_run_sealed(at, volume, origin);
         }
     }
 

@@ -123,13 +123,12 @@ impl MetaState {
         }
         // A takeover permit applies only to a guest that starts fresh, not to one that resumes an earlier
         // attachment.
-        let permitted = request.after.is_none() && self.may_take_over(at, branch, request.node);
+        let permitted = request.after.is_none() && self.may_take_over(branch, request.node);
         let forced = request.force || permitted;
-        if let Some(held) = self
-            .blocking_holder(at, branch, request)
-            .filter(|_| !forced || request.kind != SessionKind::Guest)
+        if let Some(held) =
+            self.blocking_holder(branch, request).filter(|_| !forced || request.kind != SessionKind::Guest)
         {
-            return self.admit_remote_attachment(at, branch, request.node).unwrap_or_else(|| refused(held));
+            return self.admit_remote_attachment(branch, request.node).unwrap_or_else(|| refused(held));
         }
         let Some(epoch) = self.next_epoch(branch) else { return refused(MetaRefusal::Exhausted) };
         let displaced = row.session;
@@ -198,7 +197,7 @@ impl MetaState {
     ///
     /// A session does not block if it is dead. That is the case if its node runs a newer process, or if its
     /// node is marked down and no other node reaches it over the data network.
-    fn blocking_holder(&self, at: u64, branch: BranchId, request: &AttachRequest<'_>) -> Option<MetaRefusal> {
+    fn blocking_holder(&self, branch: BranchId, request: &AttachRequest<'_>) -> Option<MetaRefusal> {
         let row = &self.branches[&branch];
         let held = |node, live| MetaRefusal::AttachedElsewhere {
             node,
@@ -209,8 +208,9 @@ impl MetaState {
         };
         if row.guest().is_none() {
             // During a live migration, the volume is reserved for the handover target.
-            let target =
-                row.in_use_on(at).filter(|n| *n != request.node && request.kind == SessionKind::Guest);
+            let target = row
+                .in_use_on(self.uptime_ms())
+                .filter(|n| *n != request.node && request.kind == SessionKind::Guest);
             return target.map(|node| held(node, !self.node_down(node)));
         }
         let holder =

@@ -22,6 +22,14 @@ type SnapshotKey = (BranchId, Generation);
 /// The maximum number of names listed in a refusal.
 const NAMES_SHOWN_MAX: usize = 10;
 
+/// Refuses a protection that has already ended. 0 stands for no protection.
+pub(super) fn check_protection(at: u64, until_ms: u64) -> Result<(), AdminRefusal> {
+    if (1..=at).contains(&until_ms) {
+        return Err(AdminRefusal::ProtectionInPast { until_ms, now_ms: at });
+    }
+    Ok(())
+}
+
 impl MetaState {
     pub(crate) fn dispatch_snapshot(&mut self, at: u64, op: &Op) -> Decision {
         match op {
@@ -62,8 +70,8 @@ impl MetaState {
     fn apply_snapshot_delete(&mut self, at: u64, key: SnapshotKey, name: &str) -> Decision {
         let row = self.sealed_snapshot(key, name)?;
         let full_name = self.snapshot_name(key.0, key.1);
-        if row.protect_until_ms > at {
-            return Err(AdminRefusal::Protected { name: full_name, until_ms: row.protect_until_ms });
+        if let Some(until_ms) = row.protected_until(at, self.uptime_ms()) {
+            return Err(AdminRefusal::Protected { name: full_name, until_ms });
         }
         self.check_inventory_complete(row.volume)?;
         let clones = self.clones_of(key);
@@ -104,17 +112,26 @@ impl MetaState {
         until_ms: u64,
         force: Option<&String>,
     ) -> Decision {
-        let old = self.sealed_snapshot(key, name)?.protect_until_ms;
+        check_protection(at, until_ms)?;
+        let old = self.sealed_snapshot(key, name)?.protected_until(at, self.uptime_ms()).unwrap_or(0);
         let full_name = self.snapshot_name(key.0, key.1);
-        let shorter = old > at && until_ms < old;
+        let shorter = until_ms < old;
         if shorter && force.is_none() {
             return Err(AdminRefusal::ProtectionShortened { name: full_name, until_ms: old });
         }
-        self.snapshots.get_mut(&key).expect("looked up above").protect_until_ms = until_ms;
+        let until_uptime_ms = self.protection_uptime(at, until_ms);
+        let row = self.snapshots.get_mut(&key).expect("looked up above");
+        let at_least = if shorter { 0 } else { row.protect_until_uptime_ms };
+        (row.protect_until_ms, row.protect_until_uptime_ms) = (until_ms, until_uptime_ms.max(at_least));
         self.mark_dirty(Key::Snapshot(key.0, key.1));
         let forced = force.filter(|_| shorter).cloned();
         self.log_event(at, EventKind::SnapshotProtected { name: full_name, until_ms, forced });
         Ok(AdminResponse::Done)
+    }
+
+    /// Returns the uptime at which a protection until the date `until_ms` ends, or 0 for no protection.
+    pub(super) fn protection_uptime(&self, at: u64, until_ms: u64) -> u64 {
+        until_ms.checked_sub(at).map_or(0, |left| self.uptime_ms().saturating_add(left))
     }
 
     fn apply_snapshot_label(
@@ -146,9 +163,11 @@ impl MetaState {
     ) -> Result<(), AdminRefusal> {
         let name = || self.volumes[&volume].name.clone();
         let mut all = self.snapshots_of(volume);
-        if let Some((_, s)) = all.find(|(_, s)| s.protect_until_ms > at) {
+        if let Some((s, until_ms)) =
+            all.find_map(|(_, s)| Some((s, s.protected_until(at, self.uptime_ms())?)))
+        {
             let full_name = format!("{}@{}", name(), s.name);
-            return Err(AdminRefusal::Protected { name: full_name, until_ms: s.protect_until_ms });
+            return Err(AdminRefusal::Protected { name: full_name, until_ms });
         }
         // This includes clones whose fork point has no snapshot.
         let clones = if allow_clones { vec![] } else { self.clones_of_volume(volume) };

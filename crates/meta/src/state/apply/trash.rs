@@ -52,7 +52,9 @@ impl MetaState {
         self.mark_dirty(Key::Trash(id));
         let until_ms = at.saturating_add(self.settings.trash_ms);
         let kind = EventKind::VolumeTrashed { name: volume.name.clone(), until_ms, forced: force.cloned() };
-        self.trash.insert(id, Trashed { volume, trashed_ms: at, until_ms });
+        let until_uptime_ms = self.uptime_ms().saturating_add(self.settings.trash_ms);
+        let trashed_index = self.applied();
+        self.trash.insert(id, Trashed { volume, trashed_ms: at, trashed_index, until_ms, until_uptime_ms });
         self.record_change(Change::Branch(branch));
         self.label_changed(id, branch);
         self.log_event(at, kind);
@@ -84,7 +86,7 @@ impl MetaState {
     fn apply_volume_purge(&mut self, at: u64, id: VolumeId, early: bool) -> Decision {
         let row = self.trash.get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
         let name = row.volume.name.clone();
-        if !early && (row.until_ms > at || self.has_frozen(id)) {
+        if !early && (row.until_uptime_ms > self.uptime_ms() || self.has_frozen(id)) {
             return Err(AdminRefusal::Changed { name });
         }
         self.check_inventory_complete(id)?;
@@ -154,7 +156,7 @@ impl MetaState {
             return of_id(id).ok_or_else(|| not_trashed(word.to_owned()));
         }
         let named = self.trash.iter().filter(|(_, t)| t.volume.name == word);
-        let newest = named.max_by_key(|(id, t)| (t.trashed_ms, **id)).map(|(id, _)| *id);
+        let newest = named.max_by_key(|(_, t)| t.trashed_index).map(|(id, _)| *id);
         match (newest, of_id(word)) {
             (Some(named), Some(other)) if named != other => Err(AdminRefusal::AmbiguousTrashed {
                 word: word.to_owned(),
@@ -175,12 +177,12 @@ impl MetaState {
                 size: row.geometry.size,
                 snapshots: u32::try_from(snapshots).unwrap_or(u32::MAX),
                 trashed_ms: t.trashed_ms,
-                until_ms: t.until_ms,
+                until_ms: self.header.clock.date_of(t.until_uptime_ms, t.until_ms),
                 clones: self.clones_of_volume(*id),
             }
         };
         let mut all: Vec<TrashView> = self.trash.iter().map(view).collect();
-        all.sort_by_key(|t| std::cmp::Reverse((t.trashed_ms, t.volume)));
+        all.sort_by_key(|t| std::cmp::Reverse(self.trash[&t.volume].trashed_index));
         all
     }
 }

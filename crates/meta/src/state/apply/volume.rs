@@ -228,7 +228,7 @@ impl MetaState {
     ) -> Result<BranchId, AdminRefusal> {
         let volume = self.live_volume(id)?;
         let row = &self.branches[&volume.branch];
-        if let Some(node) = row.in_use_on(at)
+        if let Some(node) = row.in_use_on(self.uptime_ms())
             && force.is_none()
         {
             let (name, node_name) = (volume.name.clone(), self.node_name(node));

@@ -324,6 +324,7 @@ impl MetaState {
                 group: None,
                 labels: std::collections::BTreeMap::new(),
                 protect_until_ms: 0,
+                protect_until_uptime_ms: 0,
                 created_ms: at,
                 hidden: false,
                 policy: None,
@@ -404,10 +405,12 @@ impl MetaState {
             identity,
             process,
             down: Some((at, DownCause::NoHeartbeat)),
+            down_uptime_ms: self.uptime_ms(),
+            stopped: None,
             changes: 0,
             drain: false,
             added_ms: at,
-            up_ms: at,
+            up_uptime_ms: self.uptime_ms(),
             flap_count: 0,
         };
         self.nodes.insert(id, node);

@@ -65,9 +65,18 @@ impl MetaState {
         volume.name.clone_from(&label.name);
         self.record_change(Change::Branch(volume.branch));
         if label.in_trash {
-            let fresh = (at, at.saturating_add(self.settings.trash_ms.max(RETENTION_MIN_MS)));
-            let (trashed_ms, until_ms) = trashed.map_or(fresh, |t| (t.trashed_ms, t.until_ms));
-            self.trash.insert(id, Trashed { volume, trashed_ms, until_ms });
+            let retention_ms = self.settings.trash_ms.max(RETENTION_MIN_MS);
+            let row = match trashed {
+                Some(earlier) => Trashed { volume, ..earlier },
+                None => Trashed {
+                    volume,
+                    trashed_ms: at,
+                    trashed_index: self.applied(),
+                    until_ms: at.saturating_add(retention_ms),
+                    until_uptime_ms: self.uptime_ms().saturating_add(retention_ms),
+                },
+            };
+            self.trash.insert(id, row);
         } else {
             match self.index.volume_names.get(&label.name).copied() {
                 Some(holder) if self.is_newer_than_label(label.as_of, holder) => self.displace(at, holder),

@@ -58,7 +58,10 @@ impl MetaState {
         self.name_hidden();
         // Frozen branches get no retention lists.
         self.pending_lists.clear();
+        self.header.clock.resume_at(at_ms);
+        let uptime_ms = self.uptime_ms();
         for node in self.nodes.values_mut() {
+            node.down_uptime_ms = uptime_ms;
             (node.down, node.changes) = (Some((at_ms, DownCause::NoHeartbeat)), node.changes + 1);
         }
         for drive in self.drives.values_mut() {
@@ -70,7 +73,7 @@ impl MetaState {
         for t in self.trash.values_mut() {
             // Restart the retention period. The volume may have been restored from the trash since, and that
             // takes time to notice.
-            t.until_ms = at_ms.saturating_add(t.until_ms.saturating_sub(t.trashed_ms));
+            t.until_uptime_ms = uptime_ms.saturating_add(t.until_ms.saturating_sub(t.trashed_ms));
         }
         self.log_event(at_ms, EventKind::MetadataRestored { lineage: self.header.lineage });
         self.clear_dirty();

@@ -10,10 +10,11 @@ use meta::{
     AdminRefusal, AdminRequest, AdminResponse, Class, Command, MetaState, Op, Proposal, Response, Service,
     ServiceEffect, ServiceEvent, Token,
 };
+use proto::control::health::{FileSystemSpace, Stall};
 use proto::control::{
     Attached, ChangeCause, ChunkChange, DriveStatus, JobAssignment, JobBlocker, JobStatus, JobWork,
-    MetaRefusal, MetaRequest, MetaResponse, SessionKind, SessionSettings, SessionState, SessionStatus,
-    VolumeRef, WatchUpdate,
+    LARGEST_REPLICAS_MAX, MetaRefusal, MetaRequest, MetaResponse, ReplicaSize, SessionKind, SessionSettings, SessionState,
+    SessionStatus, VolumeRef, WatchUpdate,
 };
 use proto::space::MeasureRequest;
 use proto::{
@@ -37,7 +38,7 @@ pub struct FakeSession {
     pub state: SessionState,
 }
 
-/// A node with one drive.
+/// A node with one drive, or two after [`Fleet::add_second_drive`].
 #[derive(Default)]
 pub struct FakeNode {
     pub up: bool,
@@ -52,6 +53,13 @@ pub struct FakeNode {
     pub failed: bool,
     /// Branches that the drive reports as in doubt.
     pub in_doubt: Vec<BranchId>,
+    pub second_drive: Option<DriveId>,
+    /// While set, heartbeats omit the node's drives, as if they could not be mounted.
+    pub drives_missing: bool,
+    /// The usage as of the previous heartbeat. Heartbeats report this, so they are always slightly out of date.
+    usage: BTreeMap<DriveId, (u64, Vec<ReplicaSize>)>,
+    pub stalls: Vec<Stall>,
+    pub state_dir: Option<FileSystemSpace>,
     pub sessions: BTreeMap<BranchId, FakeSession>,
     /// Branches for which the node is assigned to run a maintenance session.
     pub assigned: BTreeSet<BranchId>,
@@ -82,7 +90,7 @@ pub struct Fleet {
     pub service: Service,
     pub now: Time,
     pub nodes: BTreeMap<NodeId, FakeNode>,
-    /// All committed commands, in order.
+    /// All committed commands except ticks, in order.
     pub log: Vec<Op>,
     index: u64,
     token: u64,
@@ -115,6 +123,10 @@ pub struct Fleet {
     pub job_blocker: Option<JobBlocker>,
     /// How far the nodes' clocks lag behind the leader's.
     pub behind_ms: u64,
+    /// How far all wall clocks are ahead of the simulated time.
+    pub clock_ahead_ms: u64,
+    /// The bytes in each replica of a branch. If any are set, they determine the drives' usage instead of `used`.
+    pub replica_bytes: BTreeMap<BranchId, u64>,
     /// Space measurement orders, oldest first. Tests must respond to them; the fake nodes do not.
     pub measures: Vec<(NodeId, MeasureRequest)>,
     /// The offset at which every shrink job finds data beyond the new end, if any.
@@ -132,7 +144,13 @@ pub const HEARTBEAT_INTERVAL: Span = Span::millis(500);
 impl Fleet {
     /// Creates a cluster with nodes 1 to `nodes`, and runs it until they are up.
     pub fn new(nodes: u32) -> Fleet {
+        Fleet::with_clock(nodes, 0)
+    }
+
+    /// Like [`Fleet::new`], with wall clocks that start at a later date.
+    pub fn with_clock(nodes: u32, clock_ahead_ms: u64) -> Fleet {
         let mut fleet = Fleet {
+            clock_ahead_ms,
             now: Time(5_000_000_000),
             fill: 50,
             moved: 1 << 10,
@@ -184,6 +202,25 @@ impl Fleet {
         self.start(n);
     }
 
+    /// Gives node `n` a second drive. It is not mounted again if the node restarts.
+    pub fn add_second_drive(&mut self, n: u32) {
+        let (node, drive, capacity) = (NodeId(n), DriveId(2000 + u64::from(n)), 1 << 40);
+        self.admin(AdminRequest::DriveAdd { node, drive, capacity, path: "q".into() })
+            .expect("a drive is added");
+        let (mounts, path) = (vec![MountId(1)], "q".into());
+        self.send(
+            node,
+            Purpose::Other,
+            MetaRequest::DriveMounted { node, drive, mounts, capacity, replicas: vec![], path },
+        );
+        self.node_mut(n).second_drive = Some(drive);
+    }
+
+    /// Returns the leader's wall clock.
+    pub fn wall_ms(&self) -> u64 {
+        self.now.0 / 1_000_000 + self.clock_ahead_ms
+    }
+
     /// Starts a new process on node `n`, which mounts its drive and opens a watch. Does nothing if the node
     /// is running.
     pub fn start(&mut self, n: u32) {
@@ -227,7 +264,7 @@ impl Fleet {
     pub fn event(&mut self, event: ServiceEvent) {
         let mut events = std::collections::VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
-            let wall = self.now.0 / 1_000_000;
+            let wall = self.wall_ms();
             self.service.handle(self.now, wall, &self.state, event);
             let mut applied = false;
             while let Some(effect) = self.service.poll() {
@@ -257,7 +294,9 @@ impl Fleet {
             return ServiceEvent::ProposalFailed { proposal };
         }
         self.index += 1;
-        self.log.push(command.op.clone());
+        if command.op != Op::Tick {
+            self.log.push(command.op.clone());
+        }
         let index = LogIndex(self.index);
         let response = self.state.apply(index, command).response;
         assert!(
@@ -432,7 +471,9 @@ impl Fleet {
     }
 
     fn is_served(&self, d: DriveId) -> bool {
-        self.nodes.iter().any(|(n, peer)| drive(n.0) == d && peer.up && !peer.failed)
+        self.nodes
+            .iter()
+            .any(|(n, peer)| (drive(n.0) == d || peer.second_drive == Some(d)) && peer.up && !peer.failed)
     }
 
     /// Reports a placement as created, listing the drives that are unavailable as failed.
@@ -619,6 +660,26 @@ impl Fleet {
         changes
     }
 
+    /// Computes a drive's usage and its largest replicas from `replica_bytes`. A replica takes its space from the
+    /// end of its resync until it is erased.
+    pub fn usage_of(&self, drive: DriveId) -> Option<(u64, Vec<ReplicaSize>)> {
+        self.replica_bytes.first_key_value()?;
+        let garbage = self.state.garbage(drive, usize::MAX).into_iter().map(|r| (r.branch, r.chunk));
+        let members = self.replica_bytes.keys().flat_map(|branch| {
+            let chunks = self.state.chunks(*branch).into_iter().flat_map(|chunks| chunks.iter());
+            chunks
+                .filter(|(_, c)| c.in_sync().any(|m| m.location.drive == drive))
+                .map(|(chunk, _)| (*branch, chunk))
+        });
+        let size =
+            |(branch, chunk)| Some(ReplicaSize { branch, chunk, bytes: *self.replica_bytes.get(&branch)? });
+        let mut sizes: Vec<ReplicaSize> = members.chain(garbage).filter_map(size).collect();
+        let used = sizes.iter().map(|size| size.bytes).sum();
+        sizes.sort_by_key(|size| std::cmp::Reverse(size.bytes));
+        sizes.truncate(LARGEST_REPLICAS_MAX);
+        Some((used, sizes))
+    }
+
     fn heartbeat(&mut self, id: NodeId) {
         let node = &self.nodes[&id];
         let reachable = self
@@ -643,7 +704,7 @@ impl Fleet {
             waiting: None,
         };
         let sessions = node.sessions.iter().map(status).collect();
-        let drives = vec![DriveStatus {
+        let first = DriveStatus {
             drive: drive(id.0),
             failed: node.failed,
             serving: !node.failed,
@@ -655,11 +716,23 @@ impl Fleet {
             in_doubt: node.in_doubt.clone(),
             bad_blocks: self.damage.get(&id).cloned().unwrap_or_default(),
             scrub_percent: 0,
-        }];
+            largest: Vec::new(),
+        };
+        let second = node.second_drive.map(|drive| DriveStatus { drive, ..first.clone() });
+        let mut drives: Vec<DriveStatus> =
+            [first].into_iter().chain(second).filter(|_| !node.drives_missing).collect();
+        let (stalls, state_dir) = (node.stalls.clone(), node.state_dir);
         let process = ProcessNumber(node.process);
-        let wall_ms = (self.now.0 / 1_000_000).saturating_sub(self.behind_ms);
+        for status in drives.iter_mut() {
+            if let Some(usage) = self.usage_of(status.drive) {
+                (status.used, status.largest) =
+                    self.node_mut(id.0).usage.insert(status.drive, usage).unwrap_or_default();
+            }
+        }
+        let wall_ms = self.wall_ms().saturating_sub(self.behind_ms);
         self.event(ServiceEvent::Clock { node: id, wall_ms });
-        let heartbeat = MetaRequest::Heartbeat { node: id, process, drives, reachable, sessions };
+        let heartbeat =
+            MetaRequest::Heartbeat { node: id, process, drives, reachable, sessions, stalls, state_dir };
         self.send(id, Purpose::Other, heartbeat);
     }
 
@@ -746,6 +819,28 @@ impl Fleet {
     pub fn change_leader(&mut self) {
         self.event(ServiceEvent::LostLeader);
         self.event(ServiceEvent::BecameLeader);
+    }
+
+    /// Simulates a restart of all metads: the service forgets everything, including the uptime that it has counted.
+    pub fn restart_metads(&mut self) {
+        self.service = Service::new();
+        self.event(ServiceEvent::BecameLeader);
+        let running = self.nodes.iter().filter(|(_, node)| node.up);
+        for (node, process) in
+            running.map(|(id, node)| (*id, ProcessNumber(node.process))).collect::<Vec<_>>()
+        {
+            self.event(ServiceEvent::WatchOpened { node, process });
+        }
+    }
+
+    pub fn health_codes(&mut self) -> Vec<String> {
+        self.status().checks.into_iter().map(|check| check.code).collect()
+    }
+
+    /// Returns the messages of the events of one kind.
+    pub fn event_messages(&self, kind: &str) -> Vec<String> {
+        let events = self.state.events().values().filter(|event| event.kind.name() == kind);
+        events.map(|event| event.kind.to_string()).collect()
     }
 
     /// Changes a cluster setting.

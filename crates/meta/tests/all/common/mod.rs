@@ -36,6 +36,8 @@ pub struct World {
     pub index: u64,
     /// The timestamp of the last command. Each command advances it by 10 ms.
     pub at_ms: u64,
+    /// The part of `at_ms` that does not count as uptime.
+    pub stopped_ms: u64,
 }
 
 /// Returns the id of a node's drive in a [`World`].
@@ -85,7 +87,12 @@ impl World {
     pub fn apply(&mut self, request: Option<u128>, op: Op) -> Response {
         self.index += 1;
         self.at_ms += 10;
-        let command = Command { at_ms: self.at_ms, request: request.map(RequestId), op };
+        let command = Command {
+            at_ms: self.at_ms,
+            uptime_ms: self.at_ms - self.stopped_ms,
+            request: request.map(RequestId),
+            op,
+        };
         let command = Command::decode(&command.encode()).expect("an encoded command decodes");
         let outcome = self.state.apply(LogIndex(self.index), &command);
         for KeyChange { table, key, value } in outcome.changes {

@@ -1,5 +1,7 @@
 //! Tests of the leader service, which run it against the fake nodes of a `Fleet`.
 
+mod auto_balance;
+mod clock_jumps;
 mod closing;
 mod copies;
 mod corruption;
@@ -7,6 +9,7 @@ mod drain_and_balance;
 mod drive_usage;
 mod dry_run;
 mod flapping;
+mod health;
 mod ok_to_stop;
 mod service;
 mod snapshots;

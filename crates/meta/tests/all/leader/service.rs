@@ -156,6 +156,8 @@ fn a_holder_that_peers_still_reach_is_not_displaced() {
                 drives: vec![],
                 reachable,
                 sessions: vec![],
+                stalls: vec![],
+                state_dir: None,
             };
             fleet.send(*id, Purpose::Other, request);
         }

@@ -13,8 +13,13 @@ use proto::{BranchId, ChunkIndex, ClusterId, ConfigNumber, DriveId, Epoch, NodeI
 
 #[test]
 fn an_unknown_command_is_an_error_and_never_skipped() {
-    let good = Command { at_ms: 1, request: None, op: Op::Release { branch: BranchId(1), epoch: Epoch(1) } }
-        .encode();
+    let good = Command {
+        at_ms: 1,
+        uptime_ms: 0,
+        request: None,
+        op: Op::Release { branch: BranchId(1), epoch: Epoch(1) },
+    }
+    .encode();
     assert!(Command::decode(&good).is_ok());
     assert_eq!(Command::decode(&[]), Err(DecodeError::Empty));
     let newer = meta::command::COMMAND_FORMAT + 1;
@@ -364,7 +369,7 @@ fn the_event_log_and_response_cache_are_bounded() {
         index += 1;
         let op = Op::SettingSet { setting: Setting::DownOut(60_000 + i) };
         let request = Some(proto::RequestId(u128::from(i)));
-        let outcome = state.apply(proto::LogIndex(index), &Command { at_ms: i, request, op });
+        let outcome = state.apply(proto::LogIndex(index), &Command { at_ms: i, uptime_ms: i, request, op });
         assert!(
             outcome.changes.len() <= 7,
             "only the header, settings, and rotated event and response rows change"

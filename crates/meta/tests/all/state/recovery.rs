@@ -63,6 +63,7 @@ fn inventory_of(truth: &MetaState, drive: DriveId) -> Vec<BranchInventory> {
 fn install_state(world: &mut World, state: MetaState) {
     world.rows = state.rows().map(|r| ((r.table, r.key), r.value)).collect();
     (world.index, world.at_ms) = (state.header().applied.0, RESTORE_MS);
+    world.stopped_ms = RESTORE_MS - state.uptime_ms();
     world.state = state;
     world.compare();
 }
@@ -872,7 +873,7 @@ fn a_frozen_volume_does_not_expire_from_the_trash() {
     world.admin(Op::VolumeTrash { volume, force: None, with_snapshots: false, allow_clones: false }).unwrap();
     restore_current(&mut world);
     (1..=3).for_each(|n| drop(report_inventory(&mut world, n, vec![])));
-    world.at_ms = world.state.trash()[&volume].until_ms + 1;
+    world.at_ms = world.stopped_ms + world.state.trash()[&volume].until_uptime_ms + 1;
     assert!(matches!(
         world.admin(Op::VolumePurge { volume, early: false }),
         Err(AdminRefusal::Changed { .. })

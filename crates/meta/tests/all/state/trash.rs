@@ -293,17 +293,16 @@ fn a_name_that_is_also_another_volumes_id_is_ambiguous() {
 }
 
 #[test]
-fn clock_skew_between_leader_and_nodes_suspends_expiry() {
+fn the_trash_expires_on_time_despite_clock_skew() {
     let (mut fleet, _) = Fleet::with_volume(3, 20);
+    fleet.set("trash", "10m");
     assert!(is_trashed(fleet.admin(delete_request("v", false, false))));
-    fleet.behind_ms = 2 * DAY;
+    (fleet.clock_ahead_ms, fleet.behind_ms) = (2 * DAY, 2 * DAY);
     // By the leader's clock the volume has expired.
-    fleet.run(Span::secs(DAY / 1000 + 60));
+    fleet.run(Span::secs(590));
     assert_eq!(fleet.state.trash().len(), 1);
-    let view = fleet.status();
-    assert!(view.checks.iter().any(|c| c.code == "CLOCK_SKEW"), "{:?}", view.checks);
-    fleet.behind_ms = 0;
-    fleet.run(Span::secs(60));
+    assert_eq!(fleet.health_codes(), ["CLOCK_SKEW"]);
+    fleet.run(Span::secs(20));
     assert!(fleet.state.trash().is_empty());
 }
 

@@ -8,6 +8,7 @@ use meta::command::{Plan, SnapshotItem};
 use meta::{
     Branch, Class, Command, MetaState, Op, Phase, Response, Service, ServiceEffect, ServiceEvent, Token,
 };
+use proto::control::health::Stall;
 use proto::control::{ChangeCause, ChunkChange, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{
     BranchId, ChunkIndex, Configuration, Epoch, Geometry, LogIndex, Member, MemberState, NodeId, Time,
@@ -31,6 +32,8 @@ pub struct Metad {
     pub(super) outgoing: Vec<(NodeId, WatchUpdate)>,
     /// Every request except heartbeats, with its sender and metad's response.
     pub log: Vec<(NodeId, MetaRequest, MetaResponse)>,
+    /// The stalls in each node's latest heartbeat.
+    pub stalls: BTreeMap<NodeId, Vec<Stall>>,
     /// Fault: the number of successful attach responses still to be lost.
     pub attach_responses_to_lose: u32,
     /// Fault: the nodes whose requests do not reach metad.
@@ -108,7 +111,10 @@ impl Metad {
         let response =
             self.handle(ServiceEvent::Node { from, token: Token(0), request: request.clone() }).unwrap();
         match request {
-            MetaRequest::Heartbeat { node, .. } => assert_eq!(node, from),
+            MetaRequest::Heartbeat { node, stalls, .. } => {
+                assert_eq!(node, from);
+                self.stalls.insert(node, stalls);
+            }
             request => self.log.push((from, request, response.clone())),
         }
         if self.attach_responses_to_lose > 0 && matches!(response, MetaResponse::Attached(_)) {
@@ -128,7 +134,7 @@ impl Metad {
     /// Commits a command, and panics if it is refused.
     #[track_caller]
     pub fn apply(&mut self, op: Op) {
-        let command = Command { at_ms: self.wall_ms(), request: None, op };
+        let command = Command { at_ms: self.wall_ms(), uptime_ms: self.state.uptime_ms(), request: None, op };
         let (_, response) = self.commit(&command);
         assert!(
             !matches!(response, Response::Admin(Err(_)) | Response::Internal(false)),

@@ -87,6 +87,9 @@ pub struct Cluster {
     pub partitions: BTreeSet<(NodeId, NodeId)>,
     /// The bytes per second that each host can send, if that is limited.
     pub bandwidth: Option<u64>,
+    /// The nodes whose large frames the network drops. As with TCP, later bytes on that link never arrive either.
+    pub mtu_mismatch: BTreeSet<NodeId>,
+    blocked_links: BTreeSet<(NodeId, LinkId)>,
     pub seen: Observations,
 }
 
@@ -145,6 +148,8 @@ impl Cluster {
             metad_delay: METAD_LATENCY,
             partitions: BTreeSet::new(),
             bandwidth: None,
+            mtu_mismatch: BTreeSet::new(),
+            blocked_links: BTreeSet::new(),
             seen: Observations::default(),
         };
         for number in 1..=nodes {
@@ -430,7 +435,10 @@ impl Cluster {
 
     fn send(&mut self, from: NodeId, link: LinkId, bytes: &[u8]) {
         let Some((to, link)) = self.other_end(from, link) else { return };
-        if !self.partitions.contains(&(from, to)) {
+        if bytes.len() > 1500 && self.mtu_mismatch.contains(&from) {
+            self.blocked_links.insert((to, link));
+        }
+        if !self.partitions.contains(&(from, to)) && !self.blocked_links.contains(&(to, link)) {
             // Split the data, because a socket does not preserve frame boundaries.
             let (first, second) = bytes.split_at(bytes.len() / 3);
             for piece in [first, second].into_iter().flat_map(|part| part.chunks(64 << 10)) {

@@ -6,4 +6,5 @@ mod dev_cluster;
 mod diagnostics;
 mod drain;
 mod drives;
+mod health;
 mod just_stopped;

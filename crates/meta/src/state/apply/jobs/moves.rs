@@ -93,9 +93,10 @@ impl MetaState {
         true
     }
 
-    /// Starts balancing after a drive was added, unless the cluster stores no replicas yet.
+    /// Starts balancing after a drive was added, unless the cluster stores no replicas yet or `auto_balance`
+    /// is off.
     pub(crate) fn start_balance(&mut self, at: u64) {
-        if !self.index.replicas.is_empty() {
+        if self.settings.auto_balance && !self.index.replicas.is_empty() {
             self.start_move(at, "all drives".to_owned(), JobKind::Balance);
         }
     }

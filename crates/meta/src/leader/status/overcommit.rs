@@ -1,0 +1,39 @@
+//! The health checks on the cluster's total capacity: no drives at all, and heavy overcommitment.
+
+use crate::api::view::{Health, HealthCheck, total};
+use crate::state::MetaState;
+use proto::text::format_size;
+
+/// Checks the raw `capacity` of all drives, of which `used` bytes are in use, against the volumes' sizes.
+pub(super) fn capacity_check(state: &MetaState, capacity: u64, used: u64) -> Option<HealthCheck> {
+    let warning = |code: &str, message: String, action: &str| {
+        let (code, action) = (code.to_owned(), action.to_owned());
+        Some(HealthCheck { health: Health::Warn, code, message, since_ms: None, action })
+    };
+    if state.drives().is_empty() {
+        let message = "The cluster has no drives, so it cannot store volumes".to_owned();
+        return warning("CLUSTER_NO_DRIVES", message, "run blockctl drive add on each storage node");
+    }
+    let raw_sizes = || {
+        let branches = state.volumes().values().map(|volume| &state.branches()[&volume.branch]);
+        branches.map(|branch| branch.geometry.size.saturating_mul(branch.class.copies.into()))
+    };
+    let provisioned = total(raw_sizes());
+    // One huge thin volume is a common way to avoid resizing, and no danger while the cluster is mostly empty.
+    let exempt = if used < capacity / 2 { raw_sizes().max().unwrap_or(0) } else { 0 };
+    let percent = |bytes: u64| u128::from(bytes) * 100 / u128::from(capacity.max(1));
+    let limit = u128::from(state.settings().overcommit_percent);
+    if limit == 0 || percent(provisioned - exempt) <= limit {
+        return None;
+    }
+    let message = format!(
+        "The volumes and their copies can grow to {}, which is {}% of the capacity",
+        format_size(provisioned),
+        percent(provisioned)
+    );
+    warning(
+        "CLUSTER_OVERCOMMITTED",
+        message,
+        "add drives before the volumes fill them, or raise overcommit_percent",
+    )
+}

@@ -1,0 +1,30 @@
+//! Finds the guests whose I/O is stalled, for the cluster's health.
+//!
+//! The test is the age of the oldest request, so a stall is noticed whatever its cause, and also while the
+//! attachment has no session. This module only observes.
+
+use super::{Attachment, Attachments, Phase};
+use proto::Time;
+use proto::control::VolumeRef;
+use proto::control::health::{STALL_AFTER, Stall, StallCause};
+
+impl Attachment {
+    fn stall(&self, now: Time) -> Option<Stall> {
+        let since = self.requests.oldest_guest_request().filter(|since| now.since(*since) >= STALL_AFTER)?;
+        let (cause, peers) = match &self.phase {
+            Phase::Session(local) => local.session.diagnose_stall(now, since),
+            Phase::Attaching(_) => (StallCause::Metad, Vec::new()),
+            Phase::Snapshot(_) => (StallCause::SnapshotUnavailable, Vec::new()),
+            Phase::Remote(remote) => (StallCause::Unresponsive, vec![remote.holder()]),
+        };
+        let VolumeRef::Name(volume) = &self.volume else { return None };
+        Some(Stall { volume: volume.clone(), waited: now.since(since), cause, peers })
+    }
+}
+
+impl Attachments {
+    /// Describes the attachments on which a guest's request has waited for at least [`STALL_AFTER`].
+    pub fn stalls(&self, now: Time) -> Vec<Stall> {
+        self.all.values().filter_map(|attachment| attachment.stall(now)).collect()
+    }
+}

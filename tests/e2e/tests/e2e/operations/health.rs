@@ -1,0 +1,67 @@
+//! The health checks that depend on the daemons' shutdown and on their hosts.
+
+use anyhow::{Result, ensure};
+use e2e::{Cluster, Host, Json, Run, eventually, prerequisites};
+use std::process::Command;
+
+/// Returns the messages of the events that report a node as down.
+fn down_events(cluster: &Cluster) -> Result<Vec<String>> {
+    let events = cluster.json("events")?;
+    let down = events.list("events")?.iter().filter(|event| event["kind"] == "NodeDown");
+    down.map(|event| Ok(event.string("text")?.to_owned())).collect()
+}
+
+#[test]
+fn stopping_the_leader_or_a_node_reports_no_missed_heartbeats() -> Result<()> {
+    // On a loaded machine, a node might really miss its heartbeats.
+    let cluster = Host::exclusive()?.cluster(3).set("node_dead=2500ms").start()?;
+    let leader = cluster.json("cluster status")?.uint("metad/leader")?;
+    cluster.signal(&format!("m{leader}"), "TERM")?;
+    eventually(60, || {
+        let status = cluster.json("cluster status")?;
+        ensure!(status.uint("metad/leader")? != leader, "metad {leader} still leads");
+        assert_ne!(status["health"], "HEALTH_OK", "the new leader has not heard from the old one");
+        ensure!(status.strings("checks", "code")? == ["METAD_DOWN"], "{status}");
+        Ok(())
+    })?;
+    cluster.signal("n2", "TERM")?;
+    eventually(60, || {
+        let events = down_events(&cluster)?;
+        ensure!(events == ["Node n2 was stopped"], "{events:?}");
+        Ok(())
+    })?;
+    cluster.destroy()
+}
+
+/// Runs a cluster on a small file system, fills that up to the last 1 %, and waits for a check per daemon.
+const FULL_FILE_SYSTEM: &str = r#"
+    set -e
+    mount -t tmpfs -o size=1g none "$1"
+    ctl() { "$0" --dir "$dir/c" "$@"; }
+    dir=$1
+    trap 'ctl dev down --wipe --yes' EXIT
+    ctl dev up --nodes 1 --drive-size 256MiB
+    if ctl cluster status | grep STATE_DIR; then exit 1; fi
+    fallocate -l "$(($(df --output=avail -k "$dir" | tail -1) - 10240))KiB" "$dir/ballast"
+    for attempt in $(seq 300); do
+        if [ "$(ctl cluster status | grep -c '^ *STATE_DIR_FULL:')" = 4 ]; then ctl cluster status; exit; fi
+        sleep 0.2
+    done
+    exit 1
+"#;
+
+#[test]
+fn full_system_disk_is_reported_for_every_daemon() -> Result<()> {
+    let host = Host::shared()?;
+    if Command::new("unshare").args(["-rm", "true"]).run().is_err() {
+        return prerequisites::skip("mount namespaces are not available");
+    }
+    let dir = tempfile::tempdir()?;
+    let mut shell = Command::new("unshare");
+    shell.args(["-rm", "sh", "-c", FULL_FILE_SYSTEM]).arg(host.bin_dir().join("blockctl")).arg(dir.path());
+    let status = shell.run()?;
+    for expected in ["HEALTH_ERR", "node n1", "metad 1", "metad 2", "metad 3"] {
+        assert!(status.contains(expected), "{status}");
+    }
+    Ok(())
+}
