@@ -418,6 +418,6 @@ pub enum Notice {
         /// The id of the verification.
         request: proto::RequestId,
         /// The result.
-        state: crate::VerifyState,
+        state: proto::verify::VerifyStatus,
     },
 }

@@ -49,5 +49,5 @@ pub use event::{Effect, Event, ExportError, ExportInfo, LinkId, NodeParams, Resu
 pub use node::Node;
 pub use status::{
     CorruptionCounters, DriveState, DriveView, JournalUsage, LeaseStatus, LinkStatus, PendingAttachment,
-    VerifyState, describe_refusal,
+    describe_refusal,
 };

@@ -3,7 +3,6 @@
 use proto::control::{MetaRefusal, SessionKind};
 use proto::{BranchId, DriveId, Epoch, NodeId, ProcessNumber, Time};
 use store::event::Failure;
-use volume::GuestError;
 
 /// A read lease that this node has granted: its promise not to accept a newer session (writer) of a branch
 /// for a few seconds. Meanwhile the holder can serve reads without checking that it has been replaced.
@@ -111,25 +110,6 @@ pub struct PendingAttachment {
     pub exports: usize,
     /// The number of queued guest requests.
     pub queued_requests: usize,
-}
-
-/// The progress or result of `blockctl volume verify`.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct VerifyState {
-    /// The branch being verified.
-    pub branch: BranchId,
-    /// The size of the volume in bytes.
-    pub total_bytes: u64,
-    /// The number of bytes verified so far.
-    pub verified_bytes: u64,
-    /// The byte offsets in the volume of up to 16 faulty extents. The list does not distinguish two kinds of
-    /// fault. If a replica has blocks that fail their checksums, the offset is that of the first such block.
-    /// Otherwise the replicas differ from each other, and the offset is the start of the extent.
-    pub mismatch_offsets: Vec<u64>,
-    /// Whether the verification has ended, successfully or not.
-    pub finished: bool,
-    /// The error that ended the verification early.
-    pub error: Option<GuestError>,
 }
 
 /// Explains a refusal by metad to an operator. The text is a clause that can follow a colon.

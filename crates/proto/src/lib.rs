@@ -29,7 +29,7 @@ pub mod time;
 pub mod units;
 pub mod wire;
 
-pub use control::{inventory, space};
+pub use control::{inventory, space, verify};
 pub use replication::{checksum, configuration, generations, record, views, watermarks};
 pub use wire::{deframer, frame, handshake, message, refusal};
 

@@ -67,6 +67,7 @@ bugs! {
     "report_undrained" store.report_undrained "respond to a fence before older large writes have finished";
     "check_before_queue" store.check_before_queue "check a write's epoch before it enters a queue that a fence can overtake";
     "forget_doubt" store.forget_doubt "forget that a replica is in doubt after a second restart";
+    "trust_unclean_mount" store.trust_unclean_mount "do not compare a drive's replicas after an unclean mount";
     "repair_over_newer" store.repair_over_newer "let a repair overwrite a newer write";
     "epoch_unflushed" store.epoch_unflushed "respond to a fence before its epoch is flushed";
     "replay_fetch_over_newer" store.replay_fetch_over_newer "let a resync fetch overwrite newer blocks during journal replay";
@@ -94,7 +95,7 @@ bugs! {
     "doubt_raises_watermark" volume.doubt_raises_watermark "let a member in doubt raise the durable watermark";
     "close_unflushed" volume.close_unflushed "hand a volume over without flushing it";
     "unlock_early" volume.unlock_early "let a newer write run between the parts of a write that the next session retries";
-    "trust_flushes_in_doubt" volume.trust_flushes_in_doubt "trust a drive that lost power although a majority did not";
+    "trust_flushes_in_doubt" volume.trust_flushes_in_doubt store.trust_unclean_mount "trust a drive that lost power although a majority did not";
     "lease_through_restart" node.lease_through_restart "forget granted leases across a restart";
     "fence_before_lease" node.fence_before_lease "respond to a fence before the older lease has expired";
     "old_connection" node.old_connection "process frames from a superseded connection";

@@ -60,6 +60,7 @@ counted! {
         RolledBack = "drive rolled back and replaced",
         Isolate = "node partitioned during a FUA write's flush",
         FlushedWritesLost = "drive lost flushed writes",
+        FlushedWritesLostAllDown = "drive lost flushed writes in a power loss of all",
         FullThresholdLowered = "full threshold lowered",
         LongStop = "process stopped for a minute",
         OneNode = "two replicas of a chunk on one node",

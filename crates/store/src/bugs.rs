@@ -65,6 +65,8 @@ bugs! {
     check_before_queue;
     /// Clears the in-doubt state at the next restart.
     forget_doubt;
+    /// Does not mark branches as uncompared after an unclean mount.
+    trust_unclean_mount;
     /// Admits a repair although the block has changed since it was found corrupt.
     repair_over_newer;
     /// Reports the drive as full although freed extents are only waiting for a flush.

@@ -16,7 +16,7 @@ use crate::replica::manifest::{mix, newest_generation};
 use crate::state::Disk;
 use proto::checksum::{Checksum, xxh3};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, FRAME_PAYLOAD_MAX, READER_EPOCH};
-use proto::message::{BlockState, Reply, Request, Run, Scope, View};
+use proto::message::{BlockState, ManifestEntry, Reply, Request, Run, Scope, View};
 use proto::{BlockRange, ClusterId, Generation, PageBuf, Payload, Refusal, Version};
 use slab::Slab;
 use std::ops::Range;
@@ -134,7 +134,8 @@ impl Disk {
     /// Checks that a request may read a view, and returns the replica.
     ///
     /// A session may read any view that has not been withdrawn. A reader without a session may read only the
-    /// sealed, retained views that this replica holds completely.
+    /// sealed, retained views that this replica holds completely, and from an uncompared replica only as its
+    /// last choice.
     pub(crate) fn check_reader(
         &self,
         scope: &Scope,
@@ -147,6 +148,9 @@ impl Disk {
         if scope.epoch == READER_EPOCH {
             replica = self.check_replica(scope)?;
             readable = !resync && self.serves(replica, generation, bugs.serve_incomplete);
+            if readable && self.records.branch_of(replica).uncompared && !scope.accept_uncompared {
+                return Err(Refusal::Uncompared);
+            }
         } else {
             replica = self.check_session(scope, resync)?;
             readable = !self.records.branch_of(replica).is_withdrawn(generation);
@@ -423,7 +427,8 @@ impl ReadJob {
                     hash = xxh3(hash, payload.bytes());
                 }
             }
-            extents.push((extent, hash));
+            let version = blocks.iter().map(|block| block.version).max().unwrap_or_default();
+            extents.push(ManifestEntry { extent, version, hash });
         }
         Reply::Verified { extents, bad }
     }

@@ -57,6 +57,8 @@ pub struct BranchView {
     pub watermarks: Watermarks,
     /// True if the drive may have lost acknowledged writes of the branch that were not flushed.
     pub in_doubt: bool,
+    /// True if the branch's replicas have not been compared with their peers since an unclean mount.
+    pub uncompared: bool,
     /// Extents granted to the branch's session and not used yet.
     pub credits: u64,
 }
@@ -268,19 +270,26 @@ impl Store {
     }
     /// Returns the state of a branch.
     pub fn branch(&self, branch: BranchId) -> Option<BranchView> {
-        let &Branch { ref record, in_doubt, credits, .. } = self.cx.disk.as_ref()?.records.branch(branch)?;
+        let &Branch { ref record, in_doubt, uncompared, credits, .. } =
+            self.cx.disk.as_ref()?.records.branch(branch)?;
         Some(BranchView {
             epoch: record.epoch,
             holder: record.holder,
             size: record.geometry.size,
             watermarks: record.watermarks,
             in_doubt,
+            uncompared,
             credits,
         })
     }
     /// Returns the branches that are in doubt, sorted by id. The node reports them in handshakes.
     pub fn in_doubt(&self) -> Vec<BranchId> {
         self.cx.disk.as_ref().map_or_else(Vec::new, |disk| disk.records.branches_in_doubt())
+    }
+    /// Returns the branches that have not been compared with their other replicas since an unclean mount,
+    /// sorted by id.
+    pub fn uncompared(&self) -> Vec<BranchId> {
+        self.cx.disk.as_ref().map_or_else(Vec::new, |disk| disk.records.uncompared_branches())
     }
     /// Returns true if a mount dropped a large write of this replica that other replicas may still have.
     pub fn has_lost_write(&self, branch: BranchId, chunk: ChunkIndex) -> bool {

@@ -9,6 +9,7 @@ use crate::bugs::Seeded;
 use crate::event::{Effect, Leases, Notice};
 use crate::index::{DriveIx, Slot, SlotSet, Table};
 use crate::membership::Membership;
+use crate::membership::chunk::Replica;
 use crate::membership::peers::Peers;
 use crate::request::{GuestError, GuestReply};
 use crate::rpc::{MetaPurpose, Purpose, Rpc, Token};
@@ -17,7 +18,7 @@ use proto::limits::WATERMARK_INTERVAL;
 use proto::message::{Request, RequestFrame, Scope, View};
 use proto::{
     BlockRange, BranchId, ChunkIndex, ClusterId, ConfigNumber, ConnectionNumber, Epoch, Generation, Geometry,
-    Level, MemberState, NodeId, Relink, Span, Ticket, Time, Watermarks,
+    Level, MemberState, NodeId, Relink, Span, Ticket, Time, Version, Watermarks,
 };
 use std::collections::VecDeque;
 
@@ -161,11 +162,35 @@ impl Context {
         chunk.node_count(sound) >= u32::from(self.attached.settings.copies)
     }
 
-    /// Chooses the replica to read from, among those that are certainly in sync, reachable and not in doubt.
-    /// Prefers a drive that is not overdue, then the local node, then the drive with the fewest reads.
-    pub fn choose_readable(&self, chunk: ChunkIndex, excluded: SlotSet) -> Option<Slot> {
+    /// The replicas that are certainly in sync, and neither in doubt nor known to be missing data.
+    pub fn sound_replicas(&self, chunk: ChunkIndex) -> SlotSet {
         let chunk = &self.members[chunk];
-        let usable = chunk.replicas(chunk.intersection - excluded).filter(|r| self.peers.is_readable(r));
+        chunk.select(chunk.intersection, |replica| !replica.deficient && !self.peers.is_in_doubt(replica))
+    }
+
+    /// Whether a sound replica of the chunk is uncompared, and has a peer to be compared with.
+    pub fn awaits_comparison(&self, chunk: ChunkIndex) -> bool {
+        let sound = self.sound_replicas(chunk);
+        sound.len() > 1 && self.members[chunk].replicas(sound).any(|r| self.peers.is_uncompared(r))
+    }
+
+    /// Whether the chunk awaits neither a comparison nor the drop of a replica that lost flushed writes.
+    pub fn is_settled(&self, chunk: ChunkIndex) -> bool {
+        let members = &self.members[chunk];
+        !self.awaits_comparison(chunk) && !members.replicas(members.in_sync).any(|r| r.lost_durable)
+    }
+
+    /// Whether the replica is reachable and not in doubt. An uncompared one must also be the last one left.
+    pub fn is_readable(&self, chunk: ChunkIndex, replica: &Replica) -> bool {
+        self.peers.is_readable(replica)
+            && !(self.peers.is_uncompared(replica) && self.awaits_comparison(chunk))
+    }
+
+    /// Chooses the replica to read from, among the readable ones that are certainly in sync.
+    /// Prefers a drive that is not overdue, then the local node, then the drive with the fewest reads.
+    pub fn choose_readable(&self, index: ChunkIndex, excluded: SlotSet) -> Option<Slot> {
+        let chunk = &self.members[index];
+        let usable = chunk.replicas(chunk.intersection - excluded).filter(|r| self.is_readable(index, r));
         let best = usable.min_by_key(|replica| {
             let drive = &self.peers[replica.drive];
             (drive.overdue, self.peers[drive.node].id != self.local_node, drive.reads)
@@ -249,7 +274,10 @@ impl Context {
     fn send(&mut self, drive: DriveIx, token: Token, scope: Scope, request: Request) {
         let node = self.peers.node_of(drive);
         if node.connection.is_some() {
-            let (branch, epoch, watermarks) = (self.branch, self.epoch, self.watermarks);
+            let (branch, epoch, mut watermarks) = (self.branch, self.epoch, self.watermarks);
+            if self.peers[drive].watermark_withheld {
+                watermarks.durable = Version::ZERO;
+            }
             let scope = Scope { drive: self.peers[drive].id, branch, epoch, watermarks, ..scope };
             self.sent[drive].watermarks = watermarks;
             self.emit(Effect::Send { node: node.id, frame: RequestFrame { token: token.0, scope, request } });

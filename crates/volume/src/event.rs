@@ -213,6 +213,13 @@ pub enum Notice {
         /// The condition that no longer holds.
         reason: WaitReason,
     },
+    /// A comparison found that a replica differs from a newer one. It is dropped and resynced.
+    Outdated {
+        /// The chunk whose replicas differ.
+        chunk: ChunkIndex,
+        /// The drive that has lost flushed writes.
+        drive: DriveId,
+    },
     /// A resync attempt has begun.
     ResyncStarted {
         /// The chunk being resynced.

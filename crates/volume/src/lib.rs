@@ -35,7 +35,7 @@
 //! | `context`, `rpc`, `index` | the state that all parts borrow; outstanding requests; typed indexes |
 //! | `io` | the data path: requests, range lock, backlog, space credits, write window, reads, flushes |
 //! | `membership` | the replica sets of each chunk, peers, failure detection |
-//! | `recovery` | fencing and reconciliation at the start of a session; resync; repair of bad blocks |
+//! | `recovery` | fencing and reconciliation at the start of a session; comparison; resync; repair of bad blocks |
 //! | `lifecycle` | creation and growth, snapshots, closing |
 //! | `clone` | reading from a clone's parents and from snapshots |
 //! | `jobs` | flatten, consolidation and shrink |
@@ -59,5 +59,5 @@ mod session;
 pub use bugs::Bugs;
 pub use clone::snapshot_reader::{ReaderEffect, ReaderEvent, SnapshotReader};
 pub use event::{CloseReason, Effect, Event, Leases, Notice, WaitReason};
-pub use request::{GuestData, GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
+pub use request::{Finding, GuestData, GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 pub use session::Session;

@@ -1,7 +1,7 @@
 //! Guest requests and their results.
 
 use proto::message::Run;
-use proto::{Generation, Payload, Ticket};
+use proto::{DriveId, Generation, Payload, Ticket};
 
 /// The data of a guest's write.
 #[derive(Clone, Debug)]
@@ -86,6 +86,8 @@ pub enum GuestOp {
         offset: u64,
         /// The number of bytes.
         len: u64,
+        /// Drop the replicas that differ from the newest one, so that they are resynced.
+        repair: bool,
     },
 }
 
@@ -124,6 +126,17 @@ pub enum ReadPiece {
     },
 }
 
+/// A faulty extent of one replica, found by [`GuestOp::Verify`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Finding {
+    /// The byte offset in the volume of the extent, or of its first bad block.
+    pub offset: u64,
+    /// The drive that holds the replica.
+    pub drive: DriveId,
+    /// Whether the extent has bad blocks. Otherwise it is intact, but differs from the newest replica.
+    pub corrupt: bool,
+}
+
 /// The result of a successful request.
 #[derive(Clone, Debug)]
 pub enum GuestReply {
@@ -138,9 +151,8 @@ pub enum GuestReply {
     Map(Vec<Run>),
     /// The result of a comparison of the replicas.
     Verified {
-        /// The byte offsets of up to 16 extents that differ or contain bad blocks. Empty if all replicas
-        /// match.
-        differing: Vec<u64>,
+        /// The faults by offset. Empty if all replicas are intact and match.
+        findings: Vec<Finding>,
         /// The number of bytes compared.
         bytes: u64,
     },

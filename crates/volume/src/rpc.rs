@@ -10,6 +10,7 @@
 use crate::clone::presence::SectionId;
 use crate::index::{DriveIx, OpId, Slot};
 use crate::io::reads::Segment;
+use crate::recovery::compare::RoundId;
 use crate::recovery::reconcile::ExtentKey;
 use crate::recovery::resync::AttemptId;
 use proto::{BlockRange, ChunkIndex, Generation, JobId, Span, Time};
@@ -45,6 +46,10 @@ pub(crate) enum Purpose {
     Size(u64),
     /// Clear the drive's in-doubt flag for this branch.
     EndDoubt,
+    /// Get the fingerprint of one replica.
+    Compare(RoundId, Slot),
+    /// Clear the drive's mark that its replicas of this branch are uncompared.
+    MarkCompared,
     /// Begin a resync attempt on its target.
     BeginResync(AttemptId),
     /// Create the missing replica record on a resync target.

@@ -73,9 +73,6 @@ impl ClusterHandle {
     pub fn socket(&self, node: u32) -> PathBuf {
         self.process_dir(Process::Blockd(node)).join("nbd.sock")
     }
-    pub fn admin_socket(&self, node: u32) -> PathBuf {
-        self.process_dir(Process::Blockd(node)).join("admin.sock")
-    }
     fn process_dir(&self, process: Process) -> PathBuf {
         self.dir.join(process.name())
     }
@@ -121,11 +118,8 @@ impl ClusterHandle {
     /// blocks.
     pub fn verify_replicas(&self, volume: &str) -> Result<()> {
         // Require full health before and after, because only in-sync replicas are read.
-        let info = self.require_healthy(volume)?;
-        // If the volume has no session, the first attempt creates one.
-        let node = info["session"]["node_id"].as_u64().unwrap_or(1);
-        let socket = self.admin_socket(node.try_into()?).display().to_string();
-        self.ctl(&["volume", "verify", volume, "--socket", &socket, "--timeout", "20"])?;
+        self.require_healthy(volume)?;
+        self.ctl(&["volume", "verify", volume, "--timeout", "20"])?;
         self.require_healthy(volume).map(drop)
     }
 

@@ -47,8 +47,6 @@ const REQUIRED_ACTIVITY: [&str; 9] = [
 const SERVED_PERCENT_MIN: u64 = 25;
 /// The time allowed for recovery after the last fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// blockctl's error code for a session that is on another node.
-const SESSION_ELSEWHERE: &str = "E1215";
 /// The guests keep running for this long after recovery.
 const COOLDOWN: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -252,31 +250,18 @@ impl<'a> TestRun<'a> {
                     .anomaly(format!("{name}: no request succeeded within {secs} s after the last fault"));
             }
         }
-        for (name, attachment) in ALL_VOLUMES.iter().zip(&self.attachments) {
+        for name in ALL_VOLUMES {
             let left = RECOVERY_TIMEOUT.saturating_sub(healed.elapsed()).as_secs().max(1).to_string();
             if let Err(e) = self.handle.ctl(&["volume", "wait", name, "--timeout", &left]) {
                 self.history.anomaly(format!("{name} is not healthy {secs} s after the last fault: {e:#}"));
                 continue;
             }
-            if let Err(e) = self.verify(name, attachment, healed + RECOVERY_TIMEOUT) {
+            if let Err(e) = self.handle.ctl(&["volume", "verify", name]) {
                 self.history.anomaly(format!("{name}: its replicas differ: {e:#}"));
             }
         }
         eprintln!("recovered {:.1} s after the last fault", healed.elapsed().as_secs_f64());
         std::thread::sleep(COOLDOWN);
-    }
-
-    /// Verifies a volume on its guests' node, retrying while they are still moving.
-    fn verify(&self, name: &str, attachment: &Attachment, until: Instant) -> Result<()> {
-        loop {
-            let socket = self.handle.admin_socket(attachment.current().node).display().to_string();
-            match self.handle.ctl(&["volume", "verify", name, "--socket", &socket]) {
-                Err(e) if e.to_string().contains(SESSION_ELSEWHERE) && Instant::now() < until => {
-                    std::thread::sleep(POLL_INTERVAL)
-                }
-                done => return done.map(drop),
-            }
-        }
     }
 
     /// Corrupts one drive, and then reads all registers and the whole log through that drive's node.

@@ -159,18 +159,14 @@ pub const ERRORS: &[Entry] = entries! {
     /// `blockctl volume show VOLUME`.
     E1212 "Timed out waiting for the volume"
 
-    /// The verification is still running on the node. Run the command with a longer `--timeout` to get
-    /// a result.
+    /// The verification, or the resync of a replica that is being repaired, is still running. Run the
+    /// command with a longer `--timeout` to get a result.
     E1213 "Timed out waiting for verification"
 
-    /// The request goes to the node that holds the volume's session, but the session moved or closed
-    /// before the request arrived. Run the command again.
+    /// A verification runs in the volume's session, and metad opens one for a detached volume. No session
+    /// took up the request within 30 seconds. `blockctl cluster status` shows whether nodes are down, and
+    /// `blockctl volume show VOLUME` shows what the session is waiting for.
     E1214 "Verification did not start"
-
-    /// `blockctl volume verify` reads its result from the admin socket of the node that holds the
-    /// volume's session. Run the command on the node that the message names. If the socket there is not
-    /// `/run/blockd/admin.sock`, give its path with `--socket`.
-    E1215 "Volume's session is on another node"
 
     /// The nodes measure a volume in the background, which takes a few seconds for each TiB that a node
     /// holds. At most eight volumes are measured at once, and a measurement restarts when one of the

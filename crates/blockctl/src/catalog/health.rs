@@ -94,6 +94,17 @@ pub const HEALTH: &[Entry] = entries! {
     /// run takes place.
     POLICY_LATE "Scheduled snapshot is overdue"
 
+    /// `blockctl volume verify` found a replica that matches its checksums but holds other data than the
+    /// newest replica. Guests may read that data. Run `blockctl volume verify VOLUME --repair`, and consider
+    /// replacing the drive. The error ends when a verification finds no difference.
+    REPLICA_DIFFERS "A replica differs from the others"
+
+    /// The drive was not shut down cleanly, so it may have lost writes that it had reported as flushed. Its
+    /// replicas are compared with their peers automatically, which normally takes seconds. Until then they
+    /// are read only if no other replica is left. If the warning stays, start the nodes that are down, or
+    /// wait for the resync.
+    REPLICA_UNCOMPARED "Replicas have not been compared since an unclean shutdown"
+
     /// The clock was set back after a policy took these snapshots. The policy goes on, but it neither
     /// counts nor deletes them until their date has come. If the clocks are behind now, correct them.
     /// If they were ahead before, delete the snapshots with `blockctl snapshot delete`.

@@ -9,11 +9,10 @@ use super::refusal::refusal;
 use super::{Status, ToShard, health, metrics};
 use crate::tools::format;
 use api::v1::blockd_admin_server::{BlockdAdmin, BlockdAdminServer};
-use api::v1::blockd_verify_server::{BlockdVerify, BlockdVerifyServer};
 use api::v1::{
     AddDriveRequest, AddDriveResponse, BlockdAttaching, BlockdDrive, BlockdPeer, BlockdSession,
     BlockdSessions, BlockdSessionsRequest, BlockdStatus, BlockdStatusRequest, ResyncProgress, SessionKind,
-    SessionState, ShutdownRequest, ShutdownResponse, VerificationRequest, VerificationState,
+    SessionState, ShutdownRequest, ShutdownResponse,
 };
 use axum::http::StatusCode;
 use axum::response::IntoResponse;
@@ -35,7 +34,7 @@ pub struct NodeInfo {
     pub started: Instant,
 }
 
-/// Implements the `BlockdAdmin` and `BlockdVerify` services.
+/// Implements the `BlockdAdmin` service.
 struct Admin {
     member: Arc<Member>,
     info: Arc<NodeInfo>,
@@ -52,8 +51,8 @@ pub fn pages(member: &Arc<Member>) -> Routes {
 
 /// Returns all routes of the admin socket. The socket's file permissions are the only access control.
 pub fn routes(member: &Arc<Member>, info: &Arc<NodeInfo>) -> Routes {
-    let admin = || Admin { member: member.clone(), info: info.clone() };
-    pages(member).add_service(BlockdAdminServer::new(admin())).add_service(BlockdVerifyServer::new(admin()))
+    let admin = Admin { member: member.clone(), info: info.clone() };
+    pages(member).add_service(BlockdAdminServer::new(admin))
 }
 
 type Page = (StatusCode, String);
@@ -223,26 +222,5 @@ impl BlockdAdmin for Admin {
         tracing::warn!(reason = request.into_inner().reason, "shutdown requested through the admin socket");
         self.member.shard().send(ToShard::Stop);
         Ok(Response::new(ShutdownResponse {}))
-    }
-}
-
-#[tonic::async_trait]
-impl BlockdVerify for Admin {
-    async fn verification(
-        &self,
-        request: Request<VerificationRequest>,
-    ) -> Result<Response<VerificationState>, RpcStatus> {
-        let id = <[u8; 16]>::try_from(request.into_inner().request_id)
-            .map_err(|_| RpcStatus::invalid_argument("the request id must be 16 bytes long"))?;
-        let id = proto::RequestId(u128::from_be_bytes(id));
-        let state = self.member.verification(id).await;
-        Ok(Response::new(state.map_or_else(VerificationState::default, |progress| VerificationState {
-            known: true,
-            finished: progress.finished,
-            checked_bytes: progress.verified_bytes,
-            total_bytes: progress.total_bytes,
-            differing_offsets: progress.mismatch_offsets,
-            error: progress.error.map(|e| e.to_string()).unwrap_or_default(),
-        })))
     }
 }

@@ -14,7 +14,7 @@ use proto::control::health::Stall;
 use proto::control::{
     DriveStatus, MetaRefusal, MetaRequest, MetaResponse, NodeSummary, SessionStatus, WatchUpdate,
 };
-use proto::{ClusterId, DriveId, NodeId, ProcessNumber, RequestId};
+use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -365,16 +365,6 @@ impl Member {
         // Sending fails only if the caller has stopped waiting.
         self.shard.send(ToShard::Status(Box::new(move |s| drop(tx.send(s)))));
         tokio::time::timeout(Duration::from_secs(2), rx).await.ok()?.ok()
-    }
-
-    /// Returns the progress of a volume verification, or `None` if the request is unknown or the shard does
-    /// not respond.
-    pub async fn verification(&self, request: RequestId) -> Option<node::VerifyState> {
-        let (tx, rx) = tokio::sync::oneshot::channel();
-        // Sending fails only if the caller has stopped waiting.
-        let reply = Box::new(move |s| drop(tx.send(s)));
-        self.shard.send(ToShard::Verification { request, reply });
-        tokio::time::timeout(Duration::from_secs(2), rx).await.ok()?.ok()?
     }
 
     /// Returns the sender for messages to the shard.

@@ -165,6 +165,7 @@ mod tests {
             free_replica_slots: 1,
             path: "/dev/c".into(),
             in_doubt: Vec::new(),
+            uncompared: Vec::new(),
             bad_blocks: Vec::new(),
             scrub_percent: 0,
             largest: Vec::new(),

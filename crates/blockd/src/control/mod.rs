@@ -20,9 +20,9 @@ use crate::device::Drive;
 use crate::export::ConnId;
 use crate::export::latency::Latencies;
 use crate::shard::drives::DriveCounts;
-use node::{DriveState, LinkId, PendingAttachment, VerifyState};
+use node::{DriveState, LinkId, PendingAttachment};
 use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
-use proto::{BranchId, DriveId, Generation, MountId, RequestId, Time};
+use proto::{BranchId, DriveId, Generation, MountId, Time};
 use std::net::SocketAddr;
 use store::event::Failure;
 use store::{IoId, IoResult};
@@ -165,13 +165,6 @@ pub enum ToShard {
     ForgetDrive(DriveId),
     /// Call the function with a status snapshot.
     Status(Box<dyn FnOnce(Status) + Send>),
-    /// Report the progress of a volume verification.
-    Verification {
-        /// Request id of the verification.
-        request: RequestId,
-        /// Receives the progress, or `None` if the id is unknown.
-        reply: Box<dyn FnOnce(Option<VerifyState>) + Send>,
-    },
     /// Shut down cleanly: drain, flush, close the drives and leave the event loop.
     Stop,
 }

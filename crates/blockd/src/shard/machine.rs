@@ -1,7 +1,7 @@
 //! The interface between the shard and the state machine that it drives.
 
-use node::{DriveView, Effect, Event, LinkId, Node, PendingAttachment, VerifyState};
-use proto::{RequestId, Time};
+use node::{DriveView, Effect, Event, LinkId, Node, PendingAttachment};
+use proto::Time;
 
 /// The methods of [`Node`] that the shard uses. The trait exists so that tests can substitute a fake node.
 pub trait StateMachine {
@@ -15,8 +15,6 @@ pub trait StateMachine {
     fn next_wake(&self) -> Time;
     /// Takes back the buffer of an `Effect::Send` for reuse.
     fn recycle(&mut self, buffer: Vec<u8>);
-    /// Returns the progress of a volume verification that runs on this node.
-    fn verification(&self, request: RequestId) -> Option<VerifyState>;
     /// Returns the state of every drive that was added.
     fn drives(&self) -> Vec<DriveView>;
     /// Returns the attachments for which metad has not granted a session yet.
@@ -38,9 +36,6 @@ impl StateMachine for Node {
     }
     fn recycle(&mut self, buffer: Vec<u8>) {
         Node::recycle(self, buffer);
-    }
-    fn verification(&self, request: RequestId) -> Option<VerifyState> {
-        self.verification(request).cloned()
     }
     fn drives(&self) -> Vec<DriveView> {
         self.drive_views()

@@ -405,7 +405,6 @@ impl<C: StateMachine> Shard<C> {
             ToShard::Discarded { handle, io, result } => self.deliver(now, Event::Io { handle, io, result }),
             ToShard::ForgetDrive(drive) => self.drives.forget(drive),
             ToShard::Status(reply) => reply(self.status()),
-            ToShard::Verification { request, reply } => reply(self.machine.verification(request)),
             ToShard::Stop => self.stop(now),
         }
     }

@@ -30,8 +30,8 @@ pub fn log(notice: &Notice) {
         }
         Notice::Verified { request, state } => {
             let (branch, verified_bytes) = (state.branch, state.verified_bytes);
-            let (mismatches, error) = (state.mismatch_offsets.len(), state.error.as_ref().map(display));
-            info!(%request, %branch, verified_bytes, mismatches, error, "volume verification finished");
+            let (faulty_drives, error) = (state.faulty.len(), state.error.as_deref());
+            info!(%request, %branch, verified_bytes, faulty_drives, error, "volume verification finished");
         }
         Notice::SessionClosed { branch, reason } => {
             info!(%branch, reason = close_code(*reason), "session closed")
@@ -76,6 +76,9 @@ fn log_volume(volume: &str, branch: BranchId, notice: &VolumeNotice) {
         VolumeNotice::WritesPaused { generation, span } => {
             info!(volume, %branch, %generation, duration_us = span.0 / 1000, "writes paused for a snapshot");
         }
+        VolumeNotice::Outdated { chunk, drive } => {
+            error!(volume, %branch, %chunk, %drive, "replica lacks flushed writes; resyncing it");
+        }
         VolumeNotice::ResyncStarted { chunk, target } => {
             info!(volume, %branch, %chunk, drive = %target, "resync started");
         }
@@ -104,6 +107,7 @@ fn cause_code(cause: ChangeCause) -> &'static str {
         ChangeCause::Timeout => "timeout",
         ChangeCause::Reported => "reported-error",
         ChangeCause::InDoubt => "in-doubt",
+        ChangeCause::LostFlushed => "lost-flushed-writes",
         ChangeCause::TooSlow => "too-slow",
         ChangeCause::Promoted(_) => "promoted",
         ChangeCause::Removed => "removed",

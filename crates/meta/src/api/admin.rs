@@ -167,8 +167,9 @@ pub enum AdminRequest {
         fingerprint: u64,
         reason: String,
     },
-    /// Compares all replicas of a volume. If it has no session, one is assigned and the client must retry.
-    VolumeVerify { name: String, request: RequestId },
+    /// Starts comparing all replicas of a volume, or returns the progress of the verification `request`. With
+    /// `repair`, the replicas that differ are resynced.
+    VolumeVerify { name: String, request: RequestId, repair: bool },
     /// Starts measuring a volume's space usage, or returns the progress of the measurement `request`.
     VolumeSpace { name: String, request: RequestId },
 
@@ -289,8 +290,9 @@ pub enum AdminResponse {
     ConditionMet(bool),
     /// The consequences of accepting a volume's stale replicas.
     StalePlan(Box<StalePlan>),
-    /// The node whose session runs the requested verification.
-    Verifying { node: NodeId },
+    /// The progress or result of a verification, or `None` until it has started, and the name of the node of
+    /// each faulty drive.
+    Verification { status: Option<proto::verify::VerifyStatus>, nodes: BTreeMap<DriveId, String> },
     /// The progress or result of a space measurement.
     Space(Box<SpaceView>),
     /// The snapshots are committed but may not be sealed yet. The service holds this response back, and

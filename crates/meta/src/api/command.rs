@@ -419,6 +419,8 @@ pub enum Op {
     LossAcceptanceExpired { branch: BranchId, epoch: Epoch },
     /// Reports that everything up to this generation is drained and flushed, after its seal was aborted.
     AbortedSealFlushed { branch: BranchId, epoch: Epoch, generation: Generation },
+    /// Records the drives whose replicas differed in the latest verification of a branch.
+    Verified { branch: BranchId, differing: Vec<DriveId> },
 
     // Format 16: live migration.
     /// Permits node `to` to open a volume that is attached elsewhere, or revokes the permit if `to` is

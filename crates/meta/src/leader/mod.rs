@@ -11,6 +11,7 @@
 //! | `watch` | pushing changes to nodes |
 //! | `planner` | placement, healing, draining and balancing |
 //! | `snapshot`, `clone`, `space` | requests that take several steps |
+//! | `verify` | comparisons of replicas |
 //! | `consolidate` | freeing the hidden layers that rollbacks leave behind |
 //! | `closing` | requests that wait for a guest or node that has just stopped |
 //! | `policy`, `trash` | actions triggered by the passing of time |
@@ -35,4 +36,5 @@ mod space;
 mod stale;
 mod status;
 mod trash;
+mod verify;
 mod watch;

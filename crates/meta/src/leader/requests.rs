@@ -62,6 +62,7 @@ impl Service {
         self.resyncs.observe(now, state);
         self.resyncs.record_heartbeat(state, &sessions);
         self.note_corruption(&drives);
+        self.note_uncompared(&drives);
         let reaches = reachable.into_iter().collect();
         let heartbeat = LastHeartbeat { at: now, process, drives, reaches, sessions, stalls, state_dir };
         self.liveness.record_heartbeat(node, heartbeat);
@@ -152,6 +153,10 @@ impl Service {
             MetaRequest::Inventory { node, drive, min_epoch: from, mounts, part, parts, branches } => {
                 let op = Op::Inventory { node, drive, from, mounts, part, parts, branches };
                 self.propose_for_node(token, None, op);
+            }
+            MetaRequest::Verification { node, request, status } => {
+                self.verification_reported(state, node, request, status);
+                self.respond_to_node(token, MetaResponse::Ok);
             }
             MetaRequest::Measured { node, measured } => self.measured(token, (from, node), &measured),
             MetaRequest::Volumes { name } => {
@@ -309,8 +314,9 @@ impl Service {
             AdminRequest::VolumeReconnect { name } => {
                 self.reconnect(state, &name).map(|done| Decided::Answer(AdminResponse::ConditionMet(done)))
             }
-            AdminRequest::VolumeVerify { name, request } => {
-                self.verify(state, &name, request).map(Decided::Answer)
+            AdminRequest::VolumeVerify { name, request, repair } => {
+                let branch = state.volumes()[&find_volume(state, &name)?].branch;
+                self.verify(state, branch, request, repair).map(Decided::Answer)
             }
             AdminRequest::VolumeSpace { name, request } => {
                 let view = self.measure_space(state, &name, request)?;
@@ -410,29 +416,6 @@ impl Service {
         }
         self.push(session.node, WatchUpdate::Reconnect { branch });
         Ok(true)
-    }
-
-    /// Sends a verify request to the volume's session. Without a session, asks the planner for one and
-    /// refuses, so that the client retries.
-    fn verify(
-        &mut self,
-        state: &MetaState,
-        name: &str,
-        request: RequestId,
-    ) -> Result<AdminResponse, AdminRefusal> {
-        let volume = find_volume(state, name)?;
-        let branch = state.volumes()[&volume].branch;
-        let row = &state.branches()[&branch];
-        match row.session.filter(|s| !state.node_down(s.node)) {
-            Some(session) if row.pending_placement().is_none() => {
-                self.push(session.node, WatchUpdate::Verify { branch, request });
-                Ok(AdminResponse::Verifying { node: session.node })
-            }
-            _ => {
-                self.planner.want_session(branch, self.now);
-                Err(AdminRefusal::NotReady { name: name.to_owned() })
-            }
-        }
     }
 }
 

@@ -30,6 +30,7 @@ use crate::leader::space::SpaceMeasurements;
 use crate::leader::status::progress::Progress;
 use crate::leader::status::resyncs::Resyncs;
 use crate::leader::trash::TrashTimer;
+use crate::leader::verify::Verifications;
 use crate::leader::watch::Watch;
 use crate::state::MetaState;
 use crate::state::model::PolicyId;
@@ -198,6 +199,7 @@ pub struct Service {
     pub(crate) clocks: Clocks,
     pub(crate) uptime: Uptime,
     pub(crate) spaces: SpaceMeasurements,
+    pub(crate) verifications: Verifications,
     pub(crate) progress: Progress,
     pub(crate) inventory: InventoryRequests,
 }
@@ -268,6 +270,7 @@ impl Service {
                 self.runs = PolicyScheduler::default();
                 self.clocks = Clocks::default();
                 self.spaces = SpaceMeasurements::default();
+                self.verifications = Verifications::default();
                 self.progress = Progress::default();
                 self.inventory = InventoryRequests::default();
                 self.watch.reset(state);

@@ -96,6 +96,7 @@ pub enum EventKind {
     Balanced,
     BadBlocks { name: String, drive: DriveId, found: u64, repaired: u64 },
     BlocksLost { name: String, blocks: u64, first: u64 },
+    ReplicaDiffers { name: String, drive: DriveId },
     MetadataRestored { lineage: u8 },
     Unfrozen { name: String },
     Adopted { name: String, branch: BranchId },
@@ -163,6 +164,7 @@ impl EventKind {
             EventKind::Balanced => "Balanced",
             EventKind::BadBlocks { .. } => "BadBlocks",
             EventKind::BlocksLost { .. } => "BlocksLost",
+            EventKind::ReplicaDiffers { .. } => "ReplicaDiffers",
             EventKind::MetadataRestored { .. } => "MetadataRestored",
             EventKind::Unfrozen { .. } => "Unfrozen",
             EventKind::NameSuperseded { .. } => "NameSuperseded",
@@ -182,6 +184,7 @@ impl EventKind {
             EventKind::DriveRolledBack { .. }
             | EventKind::BlocksLost { .. }
             | EventKind::StaleAccepted { .. }
+            | EventKind::ReplicaDiffers { .. }
             | EventKind::DriveUsage { fill: Some(Fill::Critical | Fill::Full), .. } => Severity::Error,
             EventKind::DriveUsage { fill: Some(Fill::Warn), .. }
             | EventKind::ClockJumped { .. }
@@ -325,6 +328,9 @@ impl fmt::Display for EventKind {
                  there fail until the data is overwritten",
                 counted(blocks, "block")
             ),
+            EventKind::ReplicaDiffers { name, drive } => {
+                write!(f, "Volume {name}: verification found that the replica on drive {drive} differs")
+            }
             EventKind::Attached { name, node, epoch, kind, forced } => {
                 let action = match kind {
                     SessionKind::Guest => format!("Volume {name} is attached"),
@@ -447,6 +453,7 @@ pub fn cause_text(cause: ChangeCause) -> &'static str {
         ChangeCause::Timeout => "a request timed out",
         ChangeCause::Reported => "its node reported a fault",
         ChangeCause::InDoubt => "its drive may have lost unflushed writes",
+        ChangeCause::LostFlushed => "its drive lost writes that it had reported as flushed",
         ChangeCause::TooSlow => "the replica is much slower than its peers",
         ChangeCause::Promoted(_) => "other replicas were promoted",
         ChangeCause::Removed => "the replica is no longer needed",

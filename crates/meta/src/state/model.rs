@@ -371,6 +371,8 @@ pub struct Branch {
     pub clean: bool,
     /// An administrator has allowed the next session to open even if unflushed writes were lost.
     pub loss_accepted: bool,
+    /// The drives whose replicas differed from the newest one in the latest verification, in ascending order.
+    pub differing: Vec<DriveId>,
     /// The node that is assigned to run a maintenance session.
     pub assigned: Option<NodeId>,
     /// Since when at least one chunk has been unhealthy.
@@ -417,6 +419,7 @@ impl Branch {
             handover_chain_start: Epoch::default(),
             clean: true,
             loss_accepted: false,
+            differing: Vec::new(),
             assigned: None,
             unhealthy_since: None,
             migration: None,

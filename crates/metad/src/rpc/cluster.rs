@@ -618,16 +618,16 @@ impl ClusterService for ClusterRpc {
         self.perform(&id, policies::quota(args)).await
     }
 
-    async fn verify_volume(
-        &self,
-        request: Request<v1::VerifyVolumeRequest>,
-    ) -> RpcResult<v1::VolumeVerifying> {
+    async fn verify_volume(&self, request: Request<v1::VerifyVolumeRequest>) -> RpcResult<v1::Verification> {
         let args = request.into_inner();
         let id = request_id(&args.request_id)?
             .ok_or_else(|| Status::invalid_argument("a request id is required"))?;
         // Bypass deduplication. A retry must reach the node again, which recognizes it by its id.
-        match self.execute(&[], AdminRequest::VolumeVerify { name: args.name, request: id }).await? {
-            AdminResponse::Verifying { node } => Ok(Response::new(v1::VolumeVerifying { node: node.0 })),
+        let request = AdminRequest::VolumeVerify { name: args.name, request: id, repair: args.repair };
+        match self.execute(&[], request).await? {
+            AdminResponse::Verification { status, nodes } => {
+                Ok(Response::new(convert::verification(status, &nodes)))
+            }
             other => Err(unexpected(&other)),
         }
     }

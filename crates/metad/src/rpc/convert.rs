@@ -6,7 +6,9 @@ use meta::view::{
     SessionView, StopImpactView, TrashView, VolumeListEntry, VolumeView,
 };
 use proto::control::{SessionKind, SessionState};
-use proto::{ChunkIndex, Configuration, MemberState, RequestId};
+use proto::verify::{FaultyDrive, VerifyStatus};
+use proto::{ChunkIndex, Configuration, DriveId, MemberState, RequestId};
+use std::collections::BTreeMap;
 use tonic::Status;
 
 /// Parses a 16-byte id. `field` names it in the error.
@@ -247,6 +249,26 @@ pub fn volume(view: VolumeView) -> v1::Volume {
         snapshot_quota: view.quota.map(|q| q.max),
         quota_manual_only: view.quota.is_some_and(|q| q.manual_only),
         bad_blocks: view.bad_blocks,
+    }
+}
+
+/// Converts the state of a verification. `nodes` names the node of each faulty drive.
+pub fn verification(status: Option<VerifyStatus>, nodes: &BTreeMap<DriveId, String>) -> v1::Verification {
+    let Some(status) = status else { return v1::Verification::default() };
+    let convert = |faulty: FaultyDrive| v1::FaultyDrive {
+        drive: faulty.drive.0,
+        node_name: nodes.get(&faulty.drive).cloned().unwrap_or_default(),
+        differing_extents: faulty.differing_extents,
+        corrupt_extents: faulty.corrupt_extents,
+        first_offset: faulty.first_offset,
+    };
+    v1::Verification {
+        started: true,
+        finished: status.finished,
+        checked_bytes: status.verified_bytes,
+        total_bytes: status.total_bytes,
+        faulty: status.faulty.into_iter().map(convert).collect(),
+        error: status.error.unwrap_or_default(),
     }
 }
 

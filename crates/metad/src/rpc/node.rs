@@ -36,6 +36,7 @@ fn sender(request: &MetaRequest) -> NodeId {
         | MetaRequest::Attach { node, .. }
         | MetaRequest::DriveMounted { node, .. }
         | MetaRequest::Inventory { node, .. }
+        | MetaRequest::Verification { node, .. }
         | MetaRequest::Measured { node, .. } => *node,
         MetaRequest::Detach { .. }
         | MetaRequest::HandOver { .. }

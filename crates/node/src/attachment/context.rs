@@ -42,7 +42,9 @@ impl Context<'_> {
         let ticket = request.ticket;
         match request.requester {
             Requester::Export(export) => self.outbox.emit(Effect::Complete { export, ticket, result }),
-            Requester::Verification(id) => self.verifications.on_range_done(id, result, self.outbox),
+            Requester::Verification(id) => {
+                self.verifications.on_range_done(id, result, self.metad, self.outbox)
+            }
             Requester::Peer(source, branch) => {
                 let reply = remote::read_reply(self.params.cluster, result);
                 let frame = ReplyFrame { token: ticket.0, branch, drive: DriveId(0), reply };

@@ -541,10 +541,11 @@ impl Attachments {
             .for_each(|local| local.reconnect_locally(cx));
     }
 
-    /// Starts a verification if `branch` has a session on this node.
-    pub fn start_verification(&self, cx: &mut Context, branch: BranchId, id: RequestId) {
+    /// Starts a verification if `branch` has a session on this node, and reports its state if it is known.
+    pub fn start_verification(&self, cx: &mut Context, branch: BranchId, id: RequestId, repair: bool) {
         if let Some(local) = self.local_session(branch) {
-            cx.verifications.start(id, branch, local.geometry.size);
+            cx.verifications.start(id, branch, local.geometry.size, repair);
         }
+        cx.verifications.report(id, cx.metad, cx.outbox);
     }
 }

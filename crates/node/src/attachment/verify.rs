@@ -1,27 +1,32 @@
 //! Tracks the progress of `blockctl volume verify`.
 //!
-//! The branch's session reads and compares all replicas, one range at a time. The result stays on this node until
-//! it is fetched over the admin socket or displaced by newer results.
+//! The branch's session reads and compares all replicas, one range at a time. The node reports the state to metad
+//! whenever metad repeats the order, and at the end. It keeps the result until newer ones displace it.
 
 use super::requests::{PendingRequest, Requester};
 use crate::event::Notice;
+use crate::metad::MetadClient;
 use crate::outbox::Outbox;
-use crate::status::VerifyState;
-use proto::{BranchId, RequestId, Ticket, Time};
+use proto::control::MetaRequest;
+use proto::verify::{FaultyDrive, VerifyStatus};
+use proto::{BranchId, NodeId, RequestId, Ticket, Time};
 use std::collections::{BTreeMap, VecDeque};
-use volume::{GuestError, GuestOp, GuestReply};
+use volume::{Finding, GuestError, GuestOp, GuestReply};
 
 /// The number of bytes verified by one request to the session.
 const RANGE_BYTES: u64 = 16 << 20;
 /// The number of verifications that are remembered.
 const HISTORY_MAX: usize = 64;
-/// The number of mismatches recorded for one verification.
-const MISMATCHES_MAX: usize = 16;
+
+struct Verification {
+    status: VerifyStatus,
+    repair: bool,
+}
 
 /// Running and recently finished verifications.
-#[derive(Default)]
 pub(crate) struct Verifications {
-    all: BTreeMap<RequestId, VerifyState>,
+    node: NodeId,
+    all: BTreeMap<RequestId, Verification>,
     /// The keys of `all`, oldest first.
     order: VecDeque<RequestId>,
     /// The verifications whose next range is ready to be submitted.
@@ -29,16 +34,20 @@ pub(crate) struct Verifications {
 }
 
 impl Verifications {
-    pub fn get(&self, id: RequestId) -> Option<&VerifyState> {
-        self.all.get(&id)
+    pub fn new(node: NodeId) -> Verifications {
+        Verifications { node, all: BTreeMap::new(), order: VecDeque::new(), ready: Vec::new() }
+    }
+
+    pub fn get(&self, id: RequestId) -> Option<&VerifyStatus> {
+        self.all.get(&id).map(|verification| &verification.status)
     }
 
     pub fn is_running(&self, branch: BranchId) -> bool {
-        self.all.values().any(|state| state.branch == branch && !state.finished)
+        self.all.values().any(|Verification { status, .. }| status.branch == branch && !status.finished)
     }
 
     /// Starts verifying a branch of `size` bytes. A repeated `id` is ignored.
-    pub fn start(&mut self, id: RequestId, branch: BranchId, size: u64) {
+    pub fn start(&mut self, id: RequestId, branch: BranchId, size: u64, repair: bool) {
         if self.all.contains_key(&id) {
             return;
         }
@@ -48,18 +57,26 @@ impl Verifications {
             self.all.remove(&oldest);
         }
         self.order.push_back(id);
-        self.all.insert(id, VerifyState { branch, total_bytes: size, ..VerifyState::default() });
+        let status = VerifyStatus { branch, total_bytes: size, ..VerifyStatus::default() };
+        self.all.insert(id, Verification { status, repair });
         self.ready.push(id);
+    }
+
+    /// Sends the state of a verification to metad, if this node knows it.
+    pub fn report(&self, id: RequestId, metad: &mut MetadClient, outbox: &mut Outbox) {
+        if let Some(status) = self.get(id).cloned() {
+            metad.notify(outbox, MetaRequest::Verification { node: self.node, request: id, status });
+        }
     }
 
     /// Returns a request for the next range of each verification that has none in flight.
     pub(super) fn take_next_ranges(&mut self, now: Time) -> Vec<(BranchId, PendingRequest)> {
         let next_range = |id| {
-            let state = self.all.get(&id)?;
-            let len = RANGE_BYTES.min(state.total_bytes - state.verified_bytes);
-            let op = GuestOp::Verify { offset: state.verified_bytes, len };
+            let Verification { status, repair } = self.all.get(&id)?;
+            let len = RANGE_BYTES.min(status.total_bytes - status.verified_bytes);
+            let op = GuestOp::Verify { offset: status.verified_bytes, len, repair: *repair };
             let requester = Requester::Verification(id);
-            Some((state.branch, PendingRequest { requester, ticket: Ticket(0), op, arrived: now }))
+            Some((status.branch, PendingRequest { requester, ticket: Ticket(0), op, arrived: now }))
         };
         self.ready.drain(..).filter_map(next_range).collect()
     }
@@ -69,25 +86,36 @@ impl Verifications {
         &mut self,
         id: RequestId,
         result: Result<GuestReply, GuestError>,
+        metad: &mut MetadClient,
         outbox: &mut Outbox,
     ) {
-        let Some(state) = self.all.get_mut(&id) else { return };
+        let Some(Verification { status, .. }) = self.all.get_mut(&id) else { return };
         match result {
-            Ok(GuestReply::Verified { differing, .. }) => {
-                state.verified_bytes += RANGE_BYTES.min(state.total_bytes - state.verified_bytes);
-                state.mismatch_offsets.extend(differing);
-                state.mismatch_offsets.truncate(MISMATCHES_MAX);
-                state.finished = state.verified_bytes == state.total_bytes;
+            Ok(GuestReply::Verified { findings, .. }) => {
+                status.verified_bytes += RANGE_BYTES.min(status.total_bytes - status.verified_bytes);
+                findings.into_iter().for_each(|finding| count(&mut status.faulty, finding));
+                status.finished = status.verified_bytes == status.total_bytes;
             }
             Ok(_) => unreachable!("a session completes `Verify` with `Verified`"),
-            Err(error) => (state.error, state.finished) = (Some(error), true),
+            Err(error) => (status.error, status.finished) = (Some(error.to_string()), true),
         }
         // Maintenance submits the next range, or closes the session if it is now idle.
         outbox.needs_maintenance = true;
-        if state.finished {
-            outbox.notice(Notice::Verified { request: id, state: state.clone() });
+        if status.finished {
+            outbox.notice(Notice::Verified { request: id, state: status.clone() });
+            self.report(id, metad, outbox);
         } else {
             self.ready.push(id);
         }
     }
+}
+
+/// Adds a finding to the totals of its drive. Findings arrive in the order of their offsets.
+fn count(faulty: &mut Vec<FaultyDrive>, Finding { offset, drive, corrupt }: Finding) {
+    let index = faulty.binary_search_by_key(&drive, |totals| totals.drive).unwrap_or_else(|index| {
+        faulty.insert(index, FaultyDrive { drive, first_offset: offset, ..FaultyDrive::default() });
+        index
+    });
+    let totals = &mut faulty[index];
+    *(if corrupt { &mut totals.corrupt_extents } else { &mut totals.differing_extents }) += 1;
 }

@@ -67,9 +67,9 @@ impl Node {
             }
             WatchUpdate::Fenced { branch, epoch } => attachments.revoke(outbox, me, branch, epoch),
             WatchUpdate::Reconnect { branch } => attachments.reconnect_exports(outbox, branch),
-            WatchUpdate::Verify { branch, request } => {
+            WatchUpdate::Verify { branch, request, repair } => {
                 self.with_attachments(now, |attachments, cx| {
-                    attachments.start_verification(cx, branch, request)
+                    attachments.start_verification(cx, branch, request, repair)
                 });
             }
 

@@ -19,7 +19,7 @@ use crate::metad::MetadClient;
 use crate::outbox::{Outbox, Task};
 use crate::peer::{Endpoints, Leases, Links};
 use crate::replica::{CorruptionReporter, Drives, Resyncs, UsageScans};
-use crate::status::{DriveView, LeaseStatus, LinkStatus, PendingAttachment, VerifyState};
+use crate::status::{DriveView, LeaseStatus, LinkStatus, PendingAttachment};
 use proto::control::{DriveStatus, SessionStatus};
 use proto::handshake::Identity;
 use proto::message::{RequestFrame, ResyncAttempt};
@@ -70,7 +70,7 @@ impl Node {
             usage_scans: UsageScans::default(),
             corruption: CorruptionReporter::default(),
             attachments: Attachments::default(),
-            verifications: Verifications::default(),
+            verifications: Verifications::new(params.node),
             mount_deadline: now + MOUNT_WAIT,
             cached_deadline: None,
             shutdown: None,
@@ -409,7 +409,7 @@ impl Node {
     }
 
     /// Returns the progress or result of a verification run by this node. The latest 64 are remembered.
-    pub fn verification(&self, request: RequestId) -> Option<&VerifyState> {
+    pub fn verification(&self, request: RequestId) -> Option<&proto::verify::VerifyStatus> {
         self.verifications.get(request)
     }
 }

@@ -63,6 +63,10 @@ impl Node {
                 self.resyncs.end(source, scope.branch, *number);
                 self.submit_to_store(now, source, frame);
             }
+            Request::MarkCompared => {
+                self.metad.expedite_heartbeat(now);
+                self.submit_to_store(now, source, frame);
+            }
             Request::Write { .. } | Request::Read { source_process: None, .. } => {
                 self.resyncs.on_guest_io(now);
                 self.submit_to_store(now, source, frame);

@@ -423,13 +423,14 @@ impl Drive {
             failed: self.state == StoreState::Failed,
             serving: self.is_serving(),
             in_doubt: if self.is_mounted() { self.store.in_doubt() } else { Vec::new() },
+            uncompared: if self.is_mounted() { self.store.uncompared() } else { Vec::new() },
         })
     }
 
     /// Describes the drive for a heartbeat. Returns `None` if it was never mounted, is closed or was removed.
     pub(super) fn heartbeat_status(&self, round: u64) -> Option<DriveStatus> {
         let mount = self.mount.as_ref().filter(|_| self.failure != Some(Failure::Removed))?;
-        let DriveHello { drive, failed, serving, in_doubt } = self.hello()?;
+        let DriveHello { drive, failed, serving, in_doubt, uncompared } = self.hello()?;
         let mut status = DriveStatus {
             drive,
             failed,
@@ -440,6 +441,7 @@ impl Drive {
             free_replica_slots: u32::MAX,
             path: self.params.path.clone(),
             in_doubt,
+            uncompared,
             bad_blocks: Vec::new(),
             scrub_percent: 0,
             largest: Vec::new(),

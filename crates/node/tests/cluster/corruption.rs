@@ -55,7 +55,7 @@ fn verification_reads_all_replicas_and_finds_corruption() {
             cluster.run(Span(IDLE_CLOSE_DELAY.0 - 20_000));
         }
         let request = proto::RequestId(request);
-        cluster.inject(1, Event::Watch(WatchUpdate::Verify { branch, request }));
+        cluster.inject(1, Event::Watch(WatchUpdate::Verify { branch, request, repair: false }));
         let iterations = cluster.seen.iterations;
         cluster.wait_for(Span::secs(10), |cluster| {
             cluster.node(1).verification(request).is_some_and(|v| v.finished)
@@ -63,8 +63,10 @@ fn verification_reads_all_replicas_and_finds_corruption() {
         let iterations = cluster.seen.iterations - iterations;
         assert!(iterations < 500, "{iterations} iterations");
         let state = cluster.node(1).verification(request).unwrap();
-        assert_eq!((state.verified_bytes, state.error), (1 << 24, None));
-        assert_eq!(state.mismatch_offsets.len(), usize::from(corrupt), "{state:?}");
+        assert_eq!((state.verified_bytes, &state.error), (1 << 24, &None));
+        let found: Vec<_> =
+            state.faulty.iter().map(|f| (f.drive, f.corrupt_extents, f.differing_extents)).collect();
+        assert_eq!(found, Vec::from_iter(corrupt.then_some((drive_of(3), 1, 0))));
     }
 }
 

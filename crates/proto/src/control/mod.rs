@@ -9,6 +9,7 @@
 pub mod health;
 pub mod inventory;
 pub mod space;
+pub mod verify;
 
 use crate::configuration::{Configuration, Member};
 use crate::control::health::{FileSystemSpace, Stall};
@@ -20,6 +21,7 @@ use crate::inventory::BranchInventory;
 use crate::space::{MeasureRequest, MeasureResult};
 use crate::time::Span;
 use crate::units::Geometry;
+use crate::verify::VerifyStatus;
 use crate::views::{BranchViews, CommitIndex, Level, RetentionList};
 use serde::{Deserialize, Serialize};
 
@@ -57,6 +59,8 @@ pub enum ChangeCause {
     Reported,
     /// The member's drive may have lost writes that it acknowledged but did not flush.
     InDoubt,
+    /// The member lacks flushed writes that another member has.
+    LostFlushed,
     /// The member responds, but much more slowly than the others.
     TooSlow,
     /// The resync attempt with this number has finished, and the member becomes in-sync.
@@ -106,6 +110,9 @@ pub struct DriveStatus {
     pub path: String,
     /// Branches whose replicas on this drive may lack writes that were acknowledged but not flushed.
     pub in_doubt: Vec<BranchId>,
+    /// Branches whose replicas on this drive have not been compared with their peers since an unclean mount,
+    /// in ascending order.
+    pub uncompared: Vec<BranchId>,
     /// The bad blocks that are currently on the drive, per branch.
     pub bad_blocks: Vec<BadBlockCount>,
     /// The progress of the current scrub pass, in percent.
@@ -497,6 +504,16 @@ pub enum MetaRequest {
         /// The counted space.
         measured: MeasureResult,
     },
+    /// Reports the state of a verification, after each [`WatchUpdate::Verify`] and when it ends. The response
+    /// is [`MetaResponse::Ok`].
+    Verification {
+        /// The sending node.
+        node: NodeId,
+        /// Identifies the operator's request.
+        request: RequestId,
+        /// The progress or result.
+        status: VerifyStatus,
+    },
     /// Reports corruption. The response is [`MetaResponse::Ok`].
     Corruption {
         /// Identifies the request, so that a retry takes effect only once.
@@ -858,12 +875,15 @@ pub enum WatchUpdate {
         /// session must create them.
         placement: Option<u32>,
     },
-    /// Orders the session to read and compare all replicas, for `blockctl volume verify`.
+    /// Orders the session to read and compare all replicas, for `blockctl volume verify`. Repeating it only
+    /// requests a [`MetaRequest::Verification`].
     Verify {
         /// The branch that the message concerns.
         branch: BranchId,
         /// Identifies the operator's request.
         request: RequestId,
+        /// Whether to resync the replicas that differ.
+        repair: bool,
     },
     /// Orders the node to count the space that replicas use, for `blockctl volume space`.
     Measure(MeasureRequest),

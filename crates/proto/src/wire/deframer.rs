@@ -276,6 +276,7 @@ fn request(
         Kind::ResyncFetch => Request::ResyncFetch { number: decode_body(header, body)? },
         Kind::ResyncEnd => Request::ResyncEnd { number: decode_body(header, body)? },
         Kind::ClearDoubt => Request::ClearDoubt,
+        Kind::MarkCompared => Request::MarkCompared,
         Kind::Lease => Request::Lease { epochs: decode_body(header, body)? },
         Kind::LeaseReturn => Request::LeaseReturn { branches: decode_body(header, body)? },
         Kind::Ping => Request::Ping,
@@ -310,6 +311,10 @@ fn query(header: &Header, body: &[u8]) -> Result<Request, FrameError> {
         Kind::Digest => {
             let (views, include_head, source_process) = decode_body(header, body)?;
             Request::Digest { views, include_head, source_process }
+        }
+        Kind::Fingerprint => {
+            let (views, include_head, first_unsealed) = decode_body(header, body)?;
+            Request::Fingerprint { views, include_head, first_unsealed }
         }
         Kind::Changes => {
             let (view, after, range): (_, _, BlockRange) = decode_body(header, body)?;
@@ -426,6 +431,7 @@ fn reply(cluster: ClusterId, header: &Header, body: &[u8], payload: Payload) -> 
             let (hash, extents) = decode_body(header, body)?;
             Reply::Digest { hash, extents }
         }
+        Kind::FingerprintDone => Reply::Fingerprint(decode_body(header, body)?),
         Kind::CreditGranted => {
             let (granted, allocated) = decode_body(header, body)?;
             Reply::Credit { granted, allocated }
@@ -438,8 +444,8 @@ fn reply(cluster: ClusterId, header: &Header, body: &[u8], payload: Payload) -> 
         Kind::AbsenceDone => Reply::Absence { any: decode_body(header, body)? },
         Kind::UsageDone => Reply::Usage(decode_body(header, body)?),
         Kind::Verified => {
-            let (extents, bad): (Vec<(u32, u64)>, Vec<u32>) = decode_body(header, body)?;
-            let in_range = extents.iter().all(|e| e.0 < EXTENTS_MAX);
+            let (extents, bad): (Vec<ManifestEntry>, Vec<u32>) = decode_body(header, body)?;
+            let in_range = extents.iter().all(|e| e.extent < EXTENTS_MAX);
             require(header, in_range && bad.iter().all(|b| *b < CHUNK_BLOCKS_MAX))?;
             Reply::Verified { extents, bad }
         }

@@ -95,12 +95,13 @@ kinds! {
     ResyncBegin = 22; ResyncFetch = 23; ResyncEnd = 24; ClearDoubt = 25; Read = 26; Manifest = 27;
     Digest = 28; Repair = 29; Credit = 30; Map = 31; Verify = 32; Lease = 33; LeaseReturn = 34; Ping = 35;
     Changes = 36; FindAbsent = 37; Usage = 38; GuestRead = 39; HandOver = 40; HandOverWhenIdle = 41;
+    Fingerprint = 44; MarkCompared = 45;
     // Replies. See `Reply`. `FlushBegun` and `FlushDone` announce each flush of a drive, whatever caused it,
     // whereas `Flushed` completes one `Flush` request.
     Acks = 64; Refused = 65; FlushBegun = 66; FlushDone = 67; Flushed = 68; FenceReport = 69; Done = 70;
     ResyncProgress = 71; ResyncFetched = 72; ResyncFailed = 73; ReadDone = 74; ManifestPage = 75; DigestDone = 76;
     CreditGranted = 77; MapDone = 78; Verified = 79; Leased = 80; Revoke = 81; DriveState = 82;
-    AbsenceDone = 83; UsageDone = 84; BadBlocks = 85; Busy = 86; Queued = 87;
+    AbsenceDone = 83; UsageDone = 84; BadBlocks = 85; Busy = 86; Queued = 87; FingerprintDone = 89;
 }
 impl Kind {
     /// Returns whether the frame belongs to the handshake, which all protocol versions understand.
@@ -130,6 +131,7 @@ impl Kind {
             | Kind::Flush
             | Kind::Watermarks
             | Kind::ClearDoubt
+            | Kind::MarkCompared
             | Kind::Ping
             | Kind::HandOver
             | Kind::HandOverWhenIdle
@@ -183,7 +185,7 @@ pub struct RawHeader {
     pub committed: RawVersion,
     /// The session's durable watermark: all in-sync replicas have flushed the writes up to this version.
     pub durable: RawVersion,
-    /// Only [`FLAG_HAS_CREDIT`] is defined.
+    /// [`FLAG_HAS_CREDIT`] and [`FLAG_ACCEPT_UNCOMPARED`].
     pub flags: U32,
     /// Sent as zeroes and ignored on receipt.
     pub reserved: [u8; 20],
@@ -215,6 +217,8 @@ impl RawVersion {
 /// The header flag of a write that spends a *credit*: one free extent that the drive has reserved for the
 /// session, so that the write cannot fail for lack of space.
 pub const FLAG_HAS_CREDIT: u32 = 1;
+/// The header flag that carries [`Scope::accept_uncompared`].
+pub const FLAG_ACCEPT_UNCOMPARED: u32 = 2;
 
 /// The 32-byte binary layout of an [`Ack`]. The frame header supplies the drive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
@@ -313,7 +317,7 @@ pub struct Header {
     pub token: u64,
     /// The frame's address and the session's state.
     pub scope: Scope,
-    /// Only [`FLAG_HAS_CREDIT`] is defined.
+    /// The flags that are not part of the scope: [`FLAG_HAS_CREDIT`].
     pub flags: u32,
 }
 
@@ -339,7 +343,8 @@ impl Header {
             epoch: self.scope.epoch.0.into(),
             committed: RawVersion::of(self.scope.watermarks.committed),
             durable: RawVersion::of(self.scope.watermarks.durable),
-            flags: self.flags.into(),
+            flags: (self.flags | if self.scope.accept_uncompared { FLAG_ACCEPT_UNCOMPARED } else { 0 })
+                .into(),
             reserved: [0; 20],
         };
         raw.checksum = crc32c::crc32c(&raw.as_bytes()[CHECKSUMMED_FROM..]).into();
@@ -393,8 +398,9 @@ impl Header {
                 incarnation: Incarnation(raw.incarnation.get()),
                 configuration: ConfigNumber(raw.configuration.get()),
                 watermarks: Watermarks { committed: raw.committed.get(), durable: raw.durable.get() },
+                accept_uncompared: raw.flags.get() & FLAG_ACCEPT_UNCOMPARED != 0,
             },
-            flags: raw.flags.get(),
+            flags: raw.flags.get() & !FLAG_ACCEPT_UNCOMPARED,
         })
     }
 }
@@ -499,6 +505,10 @@ pub fn encode_request(out: &mut Vec<u8>, frame: &RequestFrame) {
         Request::ResyncFetch { number } => builder.postcard(Kind::ResyncFetch, number),
         Request::ResyncEnd { number } => builder.postcard(Kind::ResyncEnd, number),
         Request::ClearDoubt => builder.end(Kind::ClearDoubt),
+        Request::Fingerprint { views, include_head, first_unsealed } => {
+            builder.postcard(Kind::Fingerprint, (views, include_head, first_unsealed))
+        }
+        Request::MarkCompared => builder.end(Kind::MarkCompared),
         Request::Read { view, range, bypass_cache, source_process } => {
             builder.postcard(Kind::Read, (view, range, bypass_cache, source_process))
         }
@@ -573,6 +583,7 @@ pub fn encode_reply(out: &mut Vec<u8>, frame: &ReplyFrame) {
         }
         Reply::Manifest { entries, next } => builder.postcard(Kind::ManifestPage, (entries, next)),
         Reply::Digest { hash, extents } => builder.postcard(Kind::DigestDone, (hash, extents)),
+        Reply::Fingerprint(fingerprint) => builder.postcard(Kind::FingerprintDone, fingerprint),
         Reply::Credit { granted, allocated } => builder.postcard(Kind::CreditGranted, (granted, allocated)),
         Reply::Absence { any } => builder.postcard(Kind::AbsenceDone, any),
         Reply::Usage(usage) => builder.postcard(Kind::UsageDone, usage),

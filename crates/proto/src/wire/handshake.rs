@@ -137,8 +137,13 @@ mod tests {
             (agreed.peer, agreed.process, agreed.connection),
             (NodeId(1), a.process, ConnectionNumber(9))
         );
-        let drives =
-            vec![DriveHello { drive: crate::DriveId(5), failed: false, serving: true, in_doubt: vec![] }];
+        let drives = vec![DriveHello {
+            drive: crate::DriveId(5),
+            failed: false,
+            serving: true,
+            in_doubt: vec![],
+            uncompared: vec![],
+        }];
         let back = a.finish(NodeId(2), ConnectionNumber(9), &b.respond(&agreed, drives.clone())).unwrap();
         assert_eq!((back.peer, back.protocol, back.drives), (NodeId(2), PROTOCOL_VERSION, drives));
     }

@@ -38,6 +38,9 @@ pub struct Scope {
     pub configuration: ConfigNumber,
     /// The session's current watermarks.
     pub watermarks: Watermarks,
+    /// A reader without a session has no other replica left, and accepts one that has not been compared since
+    /// an unclean mount. Otherwise such a replica refuses it with [`Refusal::Uncompared`].
+    pub accept_uncompared: bool,
 }
 
 /// A readable state of a branch.
@@ -193,6 +196,19 @@ pub enum Request {
     /// Clears the branch's in-doubt flag on this drive after its replicas have been reconciled. The reply is
     /// [`Reply::Done`], once the change is flushed.
     ClearDoubt,
+    /// Summarizes the replica's contents, for the comparison after an unclean mount. The reply is
+    /// [`Reply::Fingerprint`].
+    Fingerprint {
+        /// The retained generations to include.
+        views: Generations,
+        /// Whether to include the head.
+        include_head: bool,
+        /// All generations below this one are sealed.
+        first_unsealed: Generation,
+    },
+    /// Records that all replicas of the branch on this drive have been compared with their peers. The reply
+    /// is [`Reply::Done`], once the change is flushed.
+    MarkCompared,
     /// Reads blocks of a view. The reply is [`Reply::ReadDone`].
     Read {
         /// The view to examine.
@@ -384,6 +400,20 @@ pub struct ManifestEntry {
     pub hash: u64,
 }
 
+/// A summary of a replica, from which a session decides whether its drive has lost flushed writes
+/// (`docs/internals/consistency.md#lost-flushed-writes`).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Fingerprint {
+    /// A hash of the contents of the requested views. It does not depend on versions.
+    pub hash: u64,
+    /// The number of extents that the hash covers.
+    pub extents: u64,
+    /// The newest version that this drive knows all in-sync replicas to have flushed.
+    pub flushed: Version,
+    /// The newest version that the drive knew of when it was mounted, or `flushed` if that is newer.
+    pub newest: Version,
+}
+
 /// Consecutive extents with the same version that changed above the replica's durable watermark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReportedRun {
@@ -407,6 +437,8 @@ pub struct FenceReport {
     pub fence: u32,
     /// Whether the drive may have lost writes that it acknowledged but did not flush.
     pub in_doubt: bool,
+    /// Whether the drive was mounted uncleanly since its replicas were last compared with their peers.
+    pub uncompared: bool,
     /// If the drive is in doubt: for each chunk, the oldest write that recovery dropped because its data was
     /// missing. If another replica knows that write to be durable, this drive has lost flushed data.
     pub lost_writes: Vec<(ChunkIndex, Version)>,
@@ -533,6 +565,8 @@ pub enum Reply {
         /// The number of extents that the hash covers.
         extents: u64,
     },
+    /// The reply to [`Request::Fingerprint`].
+    Fingerprint(Fingerprint),
     /// The reply to [`Request::Credit`].
     Credit {
         /// The number of credits granted.
@@ -554,8 +588,8 @@ pub enum Reply {
     Usage(Usage),
     /// The reply to [`Request::Verify`].
     Verified {
-        /// The index of each extent, with a hash of its blocks' states and data.
-        extents: Vec<(u32, u64)>,
+        /// Each extent, with a hash of its blocks' states and data. The version is zero if all are absent.
+        extents: Vec<ManifestEntry>,
         /// The blocks that do not match their checksums.
         bad: Vec<u32>,
     },
@@ -637,6 +671,8 @@ pub struct DriveHello {
     pub serving: bool,
     /// The branches that are in doubt on the drive.
     pub in_doubt: Vec<BranchId>,
+    /// The branches that have not been compared since an unclean mount of the drive.
+    pub uncompared: Vec<BranchId>,
 }
 
 /// The first frame in each direction. See [`handshake`](crate::handshake).

@@ -70,4 +70,7 @@ refusals! {
     /// A space probe has waited without getting an extent, but the drive is freeing some. The sender should
     /// retry.
     SpacePending = 22, "the drive is freeing space";
+    /// The replica has not been compared with its peers since an unclean mount, so a reader should try the
+    /// others first.
+    Uncompared = 23, "the replica has not been compared since an unclean shutdown";
 }

@@ -9,7 +9,7 @@ use crate::world::{Scheduled, World};
 use node::{Effect, Event, LinkId};
 use proto::control::MetaRequest;
 use proto::{NodeId, Span};
-use volume::Notice::Reconciled;
+use volume::Notice::{Outdated, Reconciled};
 
 /// Returns the index of a node's host.
 pub fn index_of(node: NodeId) -> HostIndex {
@@ -67,6 +67,11 @@ impl World {
             Effect::Stopped => self.process_exited(host),
             Effect::Notice(node::event::Notice::Volume { branch, notice: Reconciled { .. }, .. }) => {
                 self.check_reconciled_flushed(branch, host);
+            }
+            Effect::Notice(node::event::Notice::Volume {
+                branch, notice: Outdated { chunk, drive }, ..
+            }) => {
+                self.check_outdated(branch, chunk, drive);
             }
             Effect::Notice(_) => {}
         }

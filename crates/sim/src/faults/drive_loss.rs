@@ -71,8 +71,8 @@ impl World {
         true
     }
 
-    /// Cuts the power of a drive that has been ignoring flushes. If other faults are active, the drive honors
-    /// its flushes after all.
+    /// Cuts the power of a drive that has been ignoring flushes, and usually that of all other
+    /// machines too. If other faults are active, the drive honors its flushes after all.
     pub fn lose_flushed_writes(&mut self, host: HostIndex, disk: usize) {
         let id = self.hosts[host].disks[disk].id;
         // A partition counts as another fault.
@@ -87,7 +87,19 @@ impl World {
         let downtime = self.rng.pick(&[100, 300, 1000, 4000]);
         let here = |v: &&usize| self.volumes[**v].current_client().is_some_and(|c| c.host == host);
         let guests: Vec<usize> = self.live_volumes().iter().filter(here).copied().collect();
+        let everywhere = self.rng.permille(650);
+        if everywhere && self.rng.permille(750) {
+            // A random subset of the sectors is usually refused at the mount, which would test nothing.
+            self.hosts[host].disks[disk].medium.power_loss(&mut |_| 0);
+        }
         self.power_loss(host, Span::millis(downtime));
+        if everywhere {
+            self.record_fault(Fault::FlushedWritesLostAllDown, host);
+            for other in 0..self.hosts.len() {
+                let downtime = Span::millis(self.rng.within(100, downtime + 1000));
+                self.power_loss(other, downtime);
+            }
+        }
         for volume in guests {
             let after = Span::millis(downtime + self.rng.within(1, 20));
             self.schedule(after, Scheduled::Attach { volume, host: Some(host), force: false });
@@ -134,10 +146,16 @@ impl World {
         )
     }
 
+    /// Returns whether the mount has refused a drive. Peers in doubt then wait until it is replaced.
+    fn is_unusable(&self, host: HostIndex, disk: usize) -> bool {
+        let mut views = self.hosts[host].node.iter().flat_map(|node| node.drive_views());
+        views.any(|view| view.handle as usize == disk && matches!(view.state, node::DriveState::Failed(_)))
+    }
+
     /// Replaces a drive with an empty one and restarts the process so that it finds the new drive.
     pub fn replace_drive(&mut self, host: HostIndex, disk: usize) {
         let d = &self.hosts[host].disks[disk];
-        if d.lost_flushed && !self.is_redundant(d.id) {
+        if d.lost_flushed && !self.is_redundant(d.id) && !self.is_unusable(host, disk) {
             // The drive was resynced and other replicas have been dropped since, so it is needed for now.
             return self
                 .schedule(RETRY_INTERVAL, Scheduled::FaultStep(FaultStep::ReplaceDrive { host, disk }));

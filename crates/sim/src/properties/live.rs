@@ -1,5 +1,6 @@
-//! LIVE: once the faults stop and all members are back, every replica becomes in-sync and all I/O completes
-//! without an operator. Drives that were full accept writes again once space is freed.
+//! LIVE: once the faults stop and all members are back, every replica is in-sync and compared, and all I/O
+//! completes without an operator.
+//! Drives that were full accept writes again once space is freed.
 
 use crate::counts::Property;
 use crate::workload::driver::RequestKind;
@@ -53,6 +54,10 @@ impl World {
         }
         if let Some(reason) = self.pending_view_work().or_else(|| self.pending_repair()) {
             return Some(reason);
+        }
+        let mut stores = (0..self.hosts.len()).flat_map(|host| self.stores(host));
+        if let Some((drive, store)) = stores.find(|(_, store)| !store.uncompared().is_empty()) {
+            return Some(format!("{drive}: {:?} have not been compared", store.uncompared()));
         }
         if !self.all_issued() {
             return Some("the guests have not issued all their requests yet".into());

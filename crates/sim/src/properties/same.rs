@@ -1,5 +1,8 @@
 //! SAME: while a session serves, all in-sync replicas that are not in doubt agree on every block of the head
 //! that has no write in flight. VIEWS covers the sealed views.
+//!
+//! A session's comparison would hide a violation by repairing it, so it may find only drives outdated that
+//! really lost flushed writes.
 
 use crate::cluster::inspect::Block;
 use crate::counts::Property;
@@ -8,6 +11,17 @@ use crate::world::World;
 use proto::{BranchId, ChunkIndex, Configuration};
 
 impl World {
+    /// Checks a session's finding that a replica differs from a newer one.
+    pub fn check_outdated(&mut self, branch: BranchId, chunk: ChunkIndex, drive: proto::DriveId) {
+        self.counts.checked(Property::Same, 1);
+        if self.hosts.iter().flat_map(|host| &host.disks).any(|disk| disk.id == drive && !disk.reverted) {
+            self.fail(
+                "SAME",
+                format!("{branch} {chunk}: {drive} lost no flushed write, but was found outdated"),
+            );
+        }
+    }
+
     pub fn check_same(&mut self) {
         for volume in 0..self.volumes.len() {
             let Some((branch, epoch, _)) = self.session_of(volume) else { continue };

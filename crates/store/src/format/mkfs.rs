@@ -71,6 +71,7 @@ pub fn format(params: &FormatParams) -> Result<Vec<FormatStep>, LayoutError> {
         chain_end: 1,
         flushed: 0,
         doubt_at: 0,
+        unclean_at: 0,
         confirmed: MountId(0),
         page_writes: 0,
         record_end: 0,

@@ -8,7 +8,7 @@
 
 use super::crc_without;
 use proto::limits::NAME_MAX;
-use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, SECTOR};
+use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::{
     BranchId, ChunkIndex, CommitIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation, Generations,
     Geometry, Incarnation, Level, Member, MemberState, NodeId, PageBuf, Relink, ReplicaLocation, Version,
@@ -23,7 +23,7 @@ pub const TABLE_ENTRY: usize = 128;
 /// Table entries per page.
 pub const TABLE_PER_PAGE: usize = (BLOCK - HEADER) / TABLE_ENTRY;
 /// Size of a record slot in bytes.
-pub const RECORD_SLOT: usize = 256;
+pub const RECORD_SLOT: usize = 384;
 /// Record slots per page.
 pub const RECORDS_PER_PAGE: usize = (BLOCK - HEADER) / RECORD_SLOT;
 const CRC_AT: usize = 8;
@@ -37,7 +37,7 @@ pub const fn record_page_of(slot: u32) -> u32 {
     slot / RECORDS_PER_PAGE_U32
 }
 pub(crate) const TABLE_PER_PAGE_U32: u32 = 31;
-pub(crate) const RECORDS_PER_PAGE_U32: u32 = 15;
+pub(crate) const RECORDS_PER_PAGE_U32: u32 = 10;
 const _: () = assert!(TABLE_PER_PAGE_U32 as usize == TABLE_PER_PAGE);
 const _: () = assert!(RECORDS_PER_PAGE_U32 as usize == RECORDS_PER_PAGE);
 
@@ -255,6 +255,9 @@ pub struct BranchRecord {
     pub watermarks: Watermarks,
     /// The journal sequence number at which the record was created or its in-doubt state was last cleared.
     pub clear_seq: u64,
+    /// The journal sequence number at which the record was created or its replicas were last compared with
+    /// their peers.
+    pub compared_seq: u64,
     /// The highest generation named by a `Create` request. Informational only.
     pub generation: Generation,
     /// For a clone, the branch and generation that it was created from.
@@ -379,7 +382,7 @@ struct RawBranch {
     kind: u8,
     chunk_shift: u8,
     name_length: u8,
-    /// Bit 0: in the trash. Bit 1: the head is a view. Bits 4 to 7: the top bits of `relink_sectors`.
+    /// Bit 0: in the trash. Bit 1: the head is a view.
     flags: u8,
     epoch: U32,
     branch: U64,
@@ -401,8 +404,10 @@ struct RawBranch {
     list_head: U32,
     list_last_incarnation: U64,
     relink_parent: U64,
+    relink_size: U64,
     relink_generation: U32,
-    relink_sectors: U32,
+    reserved: U32,
+    compared_seq: U64,
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
@@ -523,6 +528,7 @@ impl RawBranch {
         raw.durable_epoch = branch.watermarks.durable.epoch.0.into();
         raw.durable_seq = branch.watermarks.durable.seq.into();
         raw.clear_seq = branch.clear_seq.into();
+        raw.compared_seq = branch.compared_seq.into();
         raw.size = branch.geometry.size.into();
         if let Some((parent, generation)) = branch.parent {
             raw.parent = parent.0.into();
@@ -533,9 +539,7 @@ impl RawBranch {
             if let Some(level) = parent {
                 raw.relink_parent = level.branch.0.into();
                 raw.relink_generation = level.generation.0.into();
-                let [a, b, c, d, top, ..] = (level.size / SECTOR as u64).to_le_bytes();
-                raw.relink_sectors = U32::from_bytes([a, b, c, d]);
-                raw.flags |= top << 4;
+                raw.relink_size = level.size.into();
             }
         }
         raw.list_index = branch.retention.index.0.into();
@@ -551,7 +555,7 @@ impl RawBranch {
         let level = (self.relink_generation.get() != 0).then(|| Level {
             branch: BranchId(self.relink_parent.get()),
             generation: Generation(self.relink_generation.get()),
-            size: ((u64::from(self.flags >> 4) << 32) | u64::from(self.relink_sectors.get())) * SECTOR as u64,
+            size: self.relink_size.get(),
         });
         let from = Generation(self.relink_from.get());
         let record = BranchRecord {
@@ -563,6 +567,7 @@ impl RawBranch {
                 durable: Version::new(Epoch(self.durable_epoch.get()), self.durable_seq.get()),
             },
             clear_seq: self.clear_seq.get(),
+            compared_seq: self.compared_seq.get(),
             generation: Generation(self.generation.get()),
             parent,
             relink: (from.0 != 0).then_some(Relink { from, parent: level }),
@@ -722,7 +727,7 @@ mod tests {
             let branch = Slot::Branch(BranchRecord {
                 branch: BranchId(numbers[2]), epoch: Epoch(small[2]), holder: NodeId(small[3]),
                 watermarks: Watermarks { committed: Version::new(Epoch(1), numbers[3]), durable: Version::new(Epoch(1), numbers[4]) },
-                clear_seq: numbers[5], generation: Generation(small[4]),
+                clear_seq: numbers[5], compared_seq: numbers[6], generation: Generation(small[4]),
                 parent: parent.then(|| (BranchId(numbers[6]), Generation(small[5].max(1)))),
                 relink: is_complete.then(|| Relink { from: Generation(small[3].max(1)), parent: has_volume.then(|| Level {
                     branch: BranchId(numbers[1]), generation: Generation(small[2].max(1)), size: if parent { VOLUME_SIZE_MAX } else { (numbers[4] % VOLUME_SIZE_MAX) & !511 },

@@ -91,6 +91,9 @@ pub struct Superblock {
     /// Each branch records the batch in which it was created or last reconciled with its other replicas. If
     /// that number is lower, the branch is *in doubt*: this drive may lack some of its acknowledged writes.
     pub doubt_at: u64,
+    /// The number of the first batch after the most recent unclean mount, or 0 if there has been none. A
+    /// branch that was created or last compared with its other replicas in an earlier batch is *uncompared*.
+    pub unclean_at: u64,
     /// The last mount that metad confirmed.
     pub confirmed: MountId,
     /// The total number of flushed writes of table and record pages when the superblock was written. A mount
@@ -165,6 +168,7 @@ struct Raw {
     page_writes: U64,
     record_end: U32,
     table_end: U32,
+    unclean_at: U64,
 }
 const _: () = assert!(size_of::<Raw>() <= BLOCK);
 
@@ -269,6 +273,7 @@ impl Raw {
             chain_end: superblock.chain_end.into(),
             flushed: superblock.flushed.into(),
             doubt_at: superblock.doubt_at.into(),
+            unclean_at: superblock.unclean_at.into(),
             confirmed: superblock.confirmed.0.into(),
             extents: layout.extents.into(),
             drive_pages: layout.pages.into(),
@@ -316,6 +321,7 @@ impl Raw {
             chain_end: self.chain_end.get(),
             flushed: self.flushed.get(),
             doubt_at: self.doubt_at.get(),
+            unclean_at: self.unclean_at.get(),
             confirmed: MountId(self.confirmed.get()),
             page_writes: self.page_writes.get(),
             record_end: self.record_end.get(),

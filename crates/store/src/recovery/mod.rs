@@ -382,6 +382,9 @@ impl Recovery {
         } else if bugs.forget_doubt {
             next.doubt_at = 0;
         }
+        if !next.clean && !bugs.trust_unclean_mount {
+            next.unclean_at = end.next_seq;
+        }
         next.sequence += 1;
         next.clean = false;
         next.trusted &= next.boot_id == self.params.boot_id;
@@ -401,15 +404,13 @@ impl Recovery {
         let (copy, old) = self.superblock.take().expect("the superblock has been read");
         self.replayed_batches = replay.end().next_seq - old.tail_seq;
         self.replayed_bytes = replay.pages_read() * BLOCK as u64;
-        let (page_writes, doubt_at) = (old.page_writes, next.doubt_at);
+        let (page_writes, doubt_at, unclean_at) = (old.page_writes, next.doubt_at, next.unclean_at);
         let (mut disk, dataless) =
             replay.finish(SuperblockState::new(old, copy, next), &self.record_pages)?;
         if disk.table_pages.writes() + disk.record_pages.writes() < page_writes {
             self.on_loss.report(Failure::PageLost)?;
         }
-        for branch in disk.records.branches_mut() {
-            branch.in_doubt = branch.record.clear_seq < doubt_at;
-        }
+        disk.records.on_mounted(doubt_at, unclean_at);
         dataless.into_iter().for_each(|block| cx.flusher.add_dataless(block));
         cx.disk = Some(disk);
         Ok(())

@@ -1,5 +1,5 @@
 //! Requests that change records: fencing, creating and deleting replicas, starting a resync, updating a
-//! configuration and clearing doubt.
+//! configuration, clearing doubt and recording a comparison.
 //!
 //! Each change is made in memory at admission, so that all later requests see it, and its journal entry is
 //! queued at the same time. The response is sent once that entry is flushed, except for a configuration
@@ -84,6 +84,10 @@ impl Store {
             Request::ClearDoubt => {
                 end_doubt(&mut self.cx, scope)?;
                 Deferred::DoubtEnded(to)
+            }
+            Request::MarkCompared => {
+                mark_compared(&mut self.cx, scope)?;
+                Deferred::Done(to)
             }
             Request::Configure { configuration } => return configure(&mut self.cx, to, scope, configuration),
             Request::ResyncEnd { number } => {
@@ -288,6 +292,15 @@ fn end_doubt(cx: &mut Context, scope: &Scope) -> Result<(), Refusal> {
     Ok(())
 }
 
+/// Records that the branch's replicas agree with their peers. A crash before the flush marks them again.
+fn mark_compared(cx: &mut Context, scope: &Scope) -> Result<(), Refusal> {
+    cx.disk().check_epoch(scope, cx.bugs())?;
+    let seq = cx.disk().journal.next_seq();
+    let branch = branch_mut(cx, scope.branch)?;
+    (branch.record.compared_seq, branch.uncompared) = (seq, false);
+    Ok(())
+}
+
 /// Forgets that a mount dropped a large write of this replica.
 fn clear_lost_write(cx: &mut Context, replica: ReplicaIndex) {
     let seq = cx.disk().journal.next_seq();
@@ -316,6 +329,7 @@ fn upsert_branch(cx: &mut Context, scope: &Scope, info: &BranchInfo) {
         holder: NodeId(0),
         watermarks: scope.watermarks,
         clear_seq: journal.next_seq(),
+        compared_seq: journal.next_seq(),
         generation: info.generation,
         parent: info.parent,
         relink: info.relink,
@@ -421,7 +435,17 @@ fn fence_report(disk: &Disk, branch: BranchId, fence: u32) -> Option<FenceReport
         }
     }
     let free_extents = u64::from(disk.table.free_soon());
-    Some(FenceReport { fence, in_doubt, lost_writes, watermarks, runs, more: false, chunks, free_extents })
+    Some(FenceReport {
+        fence,
+        in_doubt,
+        uncompared: branch.uncompared,
+        lost_writes,
+        watermarks,
+        runs,
+        more: false,
+        chunks,
+        free_extents,
+    })
 }
 
 /// Splits a report into frames of at most `limit` runs and chunks. Only the last frame lists the chunks and

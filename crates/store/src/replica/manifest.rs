@@ -12,7 +12,7 @@ use crate::format::page::Presence;
 use crate::ids::{PhysicalExtent, ReplicaIndex};
 use crate::state::Disk;
 use proto::limits::BLOCKS_PER_EXTENT;
-use proto::message::{BlockState, ManifestEntry, Reply, Request, Run, Scope, View};
+use proto::message::{BlockState, Fingerprint, ManifestEntry, Reply, Request, Run, Scope, View};
 use proto::{BlockRange, Generation, Generations, Refusal, Version};
 
 /// Maximum entries in one manifest response.
@@ -166,7 +166,16 @@ impl Disk {
             Request::Digest { views, include_head, source_process } => {
                 let replica = self.check_session(scope, source_process.is_some())?;
                 self.check_views(replica, views)?;
-                self.digest(replica, views, *include_head)
+                let (hash, extents) = self.digest(replica, views, *include_head, true);
+                Reply::Digest { hash, extents }
+            }
+            Request::Fingerprint { views, include_head, first_unsealed } => {
+                let replica = self.check_session(scope, false)?;
+                self.check_views(replica, views)?;
+                if *include_head && !self.records.branch_of(replica).head_is_view() {
+                    return Err(Refusal::UnknownView);
+                }
+                Reply::Fingerprint(self.summarize(replica, views, *include_head, *first_unsealed))
             }
             Request::Map { view, range } => {
                 let replica = self.check_reader(scope, *view, false, bugs)?;
@@ -236,20 +245,48 @@ impl Disk {
     }
 
     /// Hashes the manifests of all `views` and optionally the head, each relative to the previous view.
-    fn digest(&self, replica: ReplicaIndex, views: &Generations, head: bool) -> Reply {
+    /// Without `versioned`, only the contents count. Also returns the number of manifest entries.
+    fn digest(&self, replica: ReplicaIndex, views: &Generations, head: bool, versioned: bool) -> (u64, u64) {
         let has_parent = self.has_parent(replica);
         let views: Vec<View> = views.iter().map(View::At).chain(head.then_some(View::Head)).collect();
         let (mut hash, mut extents, mut chain) = (0, 0, Vec::new());
         for (extent, physical) in self.records.replica(replica).index.range(0, u32::MAX) {
             self.collect_chain(physical, &mut chain);
+            let mut previous = (0, Version::ZERO);
             self.changes(&chain, Generation(0), &views, has_parent, |view, h, version| {
+                let version = if versioned { version } else { Version::ZERO };
+                if std::mem::replace(&mut previous, (h, version)) == (h, version) {
+                    return;
+                }
                 hash = mix(mix(hash, u64::from(extent)), u64::from(newest_generation(view).0));
                 hash = mix(hash, h);
                 hash = mix(mix(hash, u64::from(version.epoch.0)), version.seq);
                 extents += 1;
             });
         }
-        Reply::Digest { hash, extents }
+        (hash, extents)
+    }
+
+    /// Summarizes a replica for the comparison after an unclean mount.
+    fn summarize(
+        &self,
+        replica: ReplicaIndex,
+        views: &Generations,
+        head: bool,
+        first_unsealed: Generation,
+    ) -> Fingerprint {
+        let (hash, extents) = self.digest(replica, views, head, false);
+        let branch = self.records.branch_of(replica);
+        // A seal flushes all replicas, even if no watermark has recorded that yet. Versions from after the
+        // mount prove nothing, because a drive that lost older writes has received them too.
+        let chains = self.records.replica(replica).index.range(0, u32::MAX);
+        let flushed = chains
+            .flat_map(|(_, newest)| self.table.walk(newest))
+            .filter(|(_, entry)| entry.generation < first_unsealed)
+            .map(|(physical, _)| self.version(physical))
+            .filter(|version| *version <= branch.newest_at_mount)
+            .fold(branch.record.watermarks.durable, Version::max);
+        Fingerprint { hash, extents, flushed, newest: branch.newest_at_mount.max(flushed) }
     }
 
     /// Returns the block states of a range as runs. Versions and generations are left at zero, so that the

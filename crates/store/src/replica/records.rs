@@ -27,6 +27,10 @@ pub struct Branch {
     pub slot: SlotIndex,
     /// True if the drive may have lost acknowledged writes of the branch that were not flushed.
     pub in_doubt: bool,
+    /// True if the drive was mounted uncleanly since the branch's replicas were last compared with their peers.
+    pub uncompared: bool,
+    /// The newest version of the branch that the mount found, in an extent or in the committed watermark.
+    pub newest_at_mount: Version,
     /// The branch's replicas on this drive.
     pub replicas: BTreeMap<ChunkIndex, ReplicaIndex>,
     /// Extents granted to the branch's session and not used yet.
@@ -306,6 +310,21 @@ impl Records {
         self.sorted().iter().filter(|branch| branch.in_doubt).map(|branch| branch.record.branch).collect()
     }
 
+    /// Returns the branches that are uncompared, sorted by id.
+    pub fn uncompared_branches(&self) -> Vec<BranchId> {
+        self.sorted().iter().filter(|branch| branch.uncompared).map(|branch| branch.record.branch).collect()
+    }
+
+    /// Derives each branch's state after a mount, from the superblock's fields of these names.
+    pub fn on_mounted(&mut self, doubt_at: u64, unclean_at: u64) {
+        for (_, branch) in &mut self.branches {
+            branch.in_doubt = branch.record.clear_seq < doubt_at;
+            branch.uncompared = branch.record.compared_seq < unclean_at;
+            let written = branch.replicas.values().map(|index| self.replicas[index.index()].newest);
+            branch.newest_at_mount = written.fold(branch.record.watermarks.committed, Version::max);
+        }
+    }
+
     /// Makes a replica the target of a resync attempt, replacing any earlier attempt.
     pub fn begin_attempt(&mut self, replica: ReplicaIndex, attempt: AttemptState) {
         self.attempts.insert(replica);
@@ -364,6 +383,8 @@ impl Records {
             record,
             slot,
             in_doubt: false,
+            uncompared: false,
+            newest_at_mount: Version::ZERO,
             replicas: BTreeMap::new(),
             credits: 0,
             credit_holder: (Source(0), Epoch(0)),

@@ -120,6 +120,7 @@ impl Store {
             }
             Request::Manifest { .. }
             | Request::Digest { .. }
+            | Request::Fingerprint { .. }
             | Request::Map { .. }
             | Request::Changes { .. }
             | Request::FindAbsent { .. }

@@ -128,7 +128,7 @@ impl Bench {
     }
     /// Sends a request as a reader without a session.
     pub fn request_without_session(&mut self, request: Request) -> Vec<Reply> {
-        self.request_with(Scope { epoch: limits::READER_EPOCH, ..scope() }, request)
+        self.request_with(Scope { epoch: limits::READER_EPOCH, accept_uncompared: true, ..scope() }, request)
     }
     pub fn request_with(&mut self, scope: Scope, request: Request) -> Vec<Reply> {
         self.token += 1;

@@ -5,8 +5,8 @@
 //!
 //! Replicas serve requests under `READER_EPOCH` only from views that they retain completely. So any replica's
 //! data is correct, and no lease or watermark is needed. The local replica is tried first, then the in-sync
-//! ones, then the rest. When all have failed, the chain requests their locations from metad again and starts
-//! another round.
+//! ones, then the rest. Those that have not been compared since an unclean mount come last. When all have
+//! failed, the chain requests their locations from metad again and starts another round.
 //!
 //! Invariant: a block that no replica could be queried for is never taken for zeroes. Its lookup waits.
 
@@ -132,13 +132,24 @@ struct Segment {
     tried: Vec<ReplicaLocation>,
     unknown: usize,
     bad: usize,
+    /// The tried replicas that are uncompared, and that serve the range if no other one does.
+    uncompared: Vec<ReplicaLocation>,
     /// The blocks were corrupt on all in-sync replicas in the previous round.
     was_bad: bool,
 }
 
 impl Segment {
     fn new(search: SearchId, level: usize, range: BlockRange) -> Segment {
-        Segment { search, level, range, tried: vec![], unknown: 0, bad: 0, was_bad: false }
+        Segment {
+            search,
+            level,
+            range,
+            tried: vec![],
+            unknown: 0,
+            bad: 0,
+            uncompared: vec![],
+            was_bad: false,
+        }
     }
 }
 
@@ -271,7 +282,7 @@ impl Chain {
         // The waiting segments have a new replica to try.
         for (at, segment) in &mut self.waiting {
             if *at != Time::NEVER {
-                (*at, segment.tried) = (now, vec![]);
+                (*at, segment.tried, segment.uncompared) = (now, vec![], vec![]);
                 (segment.unknown, segment.bad) = (0, 0);
             }
         }
@@ -293,7 +304,7 @@ impl Chain {
             self.pending.entry(token).and_modify(|pending| pending.since = now);
             return;
         }
-        let Some(InFlight { segment, location, .. }) = self.pending.remove(&token) else { return };
+        let Some(InFlight { mut segment, location, .. }) = self.pending.remove(&token) else { return };
         let (wants_data, range) = (self.searches[segment.search].want == Want::Data, segment.range);
         match reply {
             Reply::ReadDone { runs, checksums, payload } if wants_data => {
@@ -317,6 +328,10 @@ impl Chain {
                     self.refresh_locations(segment.level, chunk);
                 }
                 self.try_next_replica(Segment { unknown, ..segment }, location);
+            }
+            Reply::Refused { refusal: Refusal::Uncompared, .. } if !segment.tried.contains(&location) => {
+                segment.uncompared.push(location);
+                self.try_next_replica(segment, location);
             }
             Reply::Refused { refusal: Refusal::BaseViewDeleted, .. } => self.fail(&segment),
             _ => self.try_next_replica(segment, location),
@@ -423,7 +438,10 @@ impl Chain {
         if segment.range.end() > within_level {
             self.searches[segment.search].outstanding += 1;
             let beyond = BlockRange::new(within_level, segment.range.end() - within_level);
-            self.resolve(&Segment { range: beyond, tried: vec![], ..segment }, BlockState::Absent);
+            self.resolve(
+                &Segment { range: beyond, tried: vec![], uncompared: vec![], ..segment },
+                BlockState::Absent,
+            );
             segment.range = BlockRange::new(segment.range.first, within_level - segment.range.first);
         }
         self.request_segment(segment);
@@ -443,6 +461,9 @@ impl Chain {
             .filter(|member| self.connected.contains(&member.location.node))
             .min_by_key(|member| (member.location.node != self.local_node, !member.in_sync()))
             .map(|member| member.location);
+        segment.uncompared.retain(|location| self.connected.contains(&location.node));
+        let accept_uncompared = next.is_none() && !segment.uncompared.is_empty();
+        let next = if accept_uncompared { Some(segment.uncompared.remove(0)) } else { next };
         let (number, range) = (configuration.number, segment.range);
         if let Some(location) = next {
             let level = &self.levels[segment.level].level;
@@ -459,6 +480,7 @@ impl Chain {
                 epoch: if self.read_heads { Epoch(u32::MAX) } else { READER_EPOCH },
                 incarnation: location.incarnation,
                 configuration: number,
+                accept_uncompared,
                 ..Scope::default()
             };
             self.next_token += 1;
@@ -468,10 +490,17 @@ impl Chain {
             let frame = RequestFrame { token: token.0, scope, request };
             return self.output.push_back(Output::Send { node: location.node, frame });
         }
-        // No untried replica is reachable. One that does not know the view is enough to suspect a deletion,
-        // because the others may never return.
+        let in_sync = configuration.in_sync_count();
+        self.end_round(segment, in_sync);
+    }
+
+    /// Resolves a segment for which no untried replica is reachable, or schedules its next round.
+    fn end_round(&mut self, mut segment: Segment, in_sync: usize) {
+        let chunk = self.searches[segment.search].chunk;
+        // One replica that does not know the view is enough to suspect a deletion, because the others may
+        // never return.
         let unknown = segment.unknown > 0;
-        let all_bad = segment.bad > 0 && segment.bad >= configuration.in_sync_count();
+        let all_bad = segment.bad > 0 && segment.bad >= in_sync;
         if all_bad && segment.was_bad {
             return self.resolve(&segment, BlockState::Bad);
         }
@@ -514,7 +543,8 @@ impl Chain {
                     let configuration = self.levels[segment.level].chunks.get(&search.chunk);
                     let in_sync = configuration
                         .is_some_and(|known| known.in_sync().any(|member| member.location == location));
-                    Segment { range: part.range, tried, bad: segment.bad + usize::from(in_sync), ..segment }
+                    let (bad, uncompared) = (segment.bad + usize::from(in_sync), segment.uncompared.clone());
+                    Segment { range: part.range, tried, bad, uncompared, ..segment }
                 }
                 _ => {
                     search.parts.push(part);

@@ -7,10 +7,10 @@
 use super::credits::Reservation;
 use super::reads::Part;
 use super::split::{Piece, PieceKind};
-use super::verify::Comparison;
+use super::verify::Verification;
 use crate::index::{OpId, RequestId};
 use crate::recovery::repair::Repair;
-use crate::request::{GuestError, ReadPiece};
+use crate::request::{Finding, GuestError, ReadPiece};
 use proto::limits::BLOCK;
 use proto::message::Run;
 use proto::{PageBuf, Payload};
@@ -38,7 +38,7 @@ pub(crate) enum OpKind {
     Read(Vec<Part>),
     /// A block status query, with the status once it has arrived.
     Map(Vec<Run>),
-    Verify(Comparison),
+    Verify(Verification),
     Repair(Repair),
     /// Copies the parents' blocks into a clone, wherever the clone has none.
     Fill {
@@ -60,7 +60,7 @@ pub(crate) enum Output {
     Read(Vec<ReadPiece>),
     Map(Vec<Run>),
     /// The byte offsets of the extents that differ.
-    Verified(Vec<u64>),
+    Verified(Vec<Finding>),
 }
 
 #[derive(Clone, Debug)]

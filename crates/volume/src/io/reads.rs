@@ -191,6 +191,10 @@ impl Reads {
         cx.dirty = true;
     }
 
+    pub fn stalled_chunks(&self) -> impl Iterator<Item = ChunkIndex> {
+        self.stalled.iter().map(|segment| segment.chunk)
+    }
+
     /// Takes the stalled segments. The caller must pass each to [`retry`](Self::retry).
     pub fn take_stalled(&mut self) -> Vec<Segment> {
         std::mem::take(&mut self.stalled)

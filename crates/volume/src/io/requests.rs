@@ -17,11 +17,11 @@ use super::op::{Op, OpKind, OpResult, Output, Owner};
 use super::range_lock::{Locker, RangeLock};
 use super::reads::{Part, to_read_pieces};
 use super::split::{Piece, PieceKind, Splitter, blocks_of, to_usize};
-use super::verify::Comparison;
+use super::verify::Verification;
 use crate::context::{Context, Phase};
 use crate::event::Leases;
 use crate::index::{Arena, OpId, RequestId};
-use crate::request::{GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
+use crate::request::{Finding, GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 use proto::limits::{BLOCK, EXTENT};
 use proto::message::Run;
 use proto::{ChunkIndex, PageBuf, Payload, Ticket};
@@ -31,8 +31,6 @@ use std::ops::{Index, IndexMut, Range};
 /// A request of up to this many bytes is *short*: it locks all its blocks at once and keeps them until it
 /// completes. Longer requests do not, because a discard may cover the whole volume.
 const SHORT_REQUEST_MAX: u64 = 1 << 20;
-/// The most differing extents that one verification reports.
-const DIFFERENCES_MAX: usize = 16;
 
 #[derive(Clone, Debug)]
 struct Request {
@@ -67,7 +65,7 @@ enum Response {
     Written { skipped_some: bool },
     Read(Vec<Vec<ReadPiece>>),
     Map(Vec<Vec<Run>>),
-    Verified { differing: Vec<u64>, bytes: u64 },
+    Verified { findings: Vec<Finding>, bytes: u64, repair: bool },
 }
 
 impl Request {
@@ -86,9 +84,13 @@ impl Request {
             }
             GuestOp::Map { offset, len } => (PieceKind::Map, offset, len, false, map),
             GuestOp::Changes { offset, len, since } => (PieceKind::Changes(since), offset, len, false, map),
-            GuestOp::Verify { offset, len } => {
-                (PieceKind::Verify, offset, len, false, Response::Verified { differing: vec![], bytes: 0 })
-            }
+            GuestOp::Verify { offset, len, repair } => (
+                PieceKind::Verify,
+                offset,
+                len,
+                false,
+                Response::Verified { findings: vec![], bytes: 0, repair },
+            ),
             GuestOp::Flush => unreachable!("a flush has no operations"),
         };
         let end = offset.checked_add(len).filter(|&end| len > 0 && end <= cx.geometry.size);
@@ -145,7 +147,10 @@ impl Request {
         let kind = match (piece.kind, &self.data) {
             (PieceKind::Read, _) => OpKind::Read(vec![]),
             (PieceKind::Map | PieceKind::Changes(_), _) => OpKind::Map(vec![]),
-            (PieceKind::Verify, _) => OpKind::Verify(Comparison::default()),
+            (PieceKind::Verify, _) => {
+                let repair = matches!(self.response, Response::Verified { repair: true, .. });
+                OpKind::Verify(Verification::new(repair))
+            }
             (PieceKind::Zero, _) => OpKind::Zero,
             (PieceKind::ZeroEdge, _) => OpKind::Write(PageBuf::zeroed(1).freeze()),
             (PieceKind::Write, Some(WriteData::Zeroes(extent))) => OpKind::Write(extent.slice(0, blocks)),
@@ -175,8 +180,8 @@ impl Request {
             (Ok(Output::Skipped), Response::Written { skipped_some }) => *skipped_some = true,
             (Ok(Output::Read(pieces)), Response::Read(results)) => results[position] = pieces,
             (Ok(Output::Map(runs)), Response::Map(results)) => results[position] = runs,
-            (Ok(Output::Verified(offsets)), Response::Verified { differing, bytes }) => {
-                differing.extend(offsets.into_iter().take(DIFFERENCES_MAX - differing.len()));
+            (Ok(Output::Verified(found)), Response::Verified { findings, bytes, .. }) => {
+                findings.extend(found);
                 *bytes += piece.len;
             }
             (Ok(output), _) => unreachable!("{output:?} does not match the kind of its request"),
@@ -426,6 +431,10 @@ impl Requests {
         self.stalled.push(id);
     }
 
+    pub fn stalled_chunks(&self) -> impl Iterator<Item = ChunkIndex> {
+        self.stalled.iter().map(|&id| self.ops[id].piece.chunk)
+    }
+
     pub fn restart_stalled(&mut self) {
         self.ready.extend(self.stalled.drain(..));
     }
@@ -600,9 +609,9 @@ impl Requests {
             Response::Written { skipped_some: true } => GuestReply::PartlyDiscarded,
             Response::Read(results) => GuestReply::Read(results.into_iter().flatten().collect()),
             Response::Map(results) => GuestReply::Map(results.into_iter().flatten().collect()),
-            Response::Verified { mut differing, bytes } => {
-                differing.sort_unstable();
-                GuestReply::Verified { differing, bytes }
+            Response::Verified { mut findings, bytes, .. } => {
+                findings.sort_unstable();
+                GuestReply::Verified { findings, bytes }
             }
         };
         // Zeroes that were found in place need a flush even if an earlier session wrote them.

@@ -5,83 +5,132 @@
 
 use super::split::Piece;
 use crate::context::Context;
-use crate::index::OpId;
+use crate::index::{OpId, Slot, SlotSet};
+use crate::recovery::compare::mark_outdated;
+use crate::request::Finding;
 use crate::rpc::Purpose;
+use proto::Version;
 use proto::limits::BLOCKS_PER_EXTENT;
-use proto::message::{Request, View};
-use std::collections::BTreeMap;
+use proto::message::{ManifestEntry, Request, View};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// One replica's response.
+#[derive(Clone, Debug)]
 pub(crate) struct Hashes {
-    /// The index and the hash of each extent that the replica has.
-    pub extents: Vec<(u32, u64)>,
+    pub slot: Slot,
+    pub extents: Vec<ManifestEntry>,
     pub bad_blocks: Vec<u32>,
 }
 
-/// The state of a comparison after a response.
+/// The state of a verification after a response.
 pub(crate) enum Verdict {
     Waiting,
-    /// A replica did not respond, so the comparison must start again.
+    /// A replica did not respond or the membership has changed, so the verification must start again.
     Retry,
-    /// The byte offsets of the extents that differ. For an extent with bad blocks, the offset of the first of
-    /// them.
-    Differing(Vec<u64>),
+    /// Replicas that differ are being dropped. The verification must start again, which waits for that.
+    Repairing,
+    Done(Vec<Finding>),
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Comparison {
-    replicas: usize,
-    outstanding: usize,
-    incomplete: bool,
-    /// The hashes received for each extent.
-    hashes: BTreeMap<u32, Vec<u64>>,
-    /// The first bad block of each extent that has one.
-    first_bad: BTreeMap<u32, u32>,
+pub(crate) struct Verification {
+    repair: bool,
+    /// The number of the configuration whose in-sync replicas were queried.
+    configuration: proto::ConfigNumber,
+    outstanding: u32,
+    responses: Vec<Hashes>,
+    findings: BTreeSet<Finding>,
 }
 
-impl Comparison {
-    /// Sends the requests. Returns `None` if an in-sync replica is unavailable or the membership is changing.
-    pub fn start(cx: &mut Context, id: OpId, Piece { chunk, range, .. }: Piece) -> Option<Comparison> {
-        let in_sync = cx.members[chunk].in_sync;
-        if !cx.can_query_all(chunk, in_sync) {
-            return None;
+impl Verification {
+    pub fn new(repair: bool) -> Verification {
+        Verification { repair, ..Verification::default() }
+    }
+
+    /// Sends the requests. Returns false if an in-sync replica is unavailable, or if the membership is
+    /// changing or about to change.
+    pub fn start(&mut self, cx: &mut Context, id: OpId, piece: Piece) -> bool {
+        let (chunk, in_sync) = (piece.chunk, cx.members[piece.chunk].in_sync);
+        if !cx.can_query_all(chunk, in_sync) || !cx.is_settled(chunk) {
+            return false;
         }
-        let first_extent = range.extent();
-        let extents = (range.end() - 1) / BLOCKS_PER_EXTENT - first_extent + 1;
+        let Range { start: first_extent, end } = extents_of(piece);
         for slot in in_sync.iter() {
-            let request = Request::Verify { view: View::Head, first_extent, extents };
+            let request = Request::Verify { view: View::Head, first_extent, extents: end - first_extent };
             cx.call_replica(chunk, slot, Purpose::Verify(id, chunk, slot), request);
         }
-        let replicas = in_sync.len() as usize;
-        Some(Comparison { replicas, outstanding: replicas, ..Comparison::default() })
+        (self.configuration, self.outstanding) = (cx.members[chunk].number, in_sync.len());
+        true
     }
 
     /// Adds one replica's response. `None` means that it will not arrive.
-    pub fn add(&mut self, cx: &Context, piece: Piece, response: Option<Hashes>) -> Verdict {
-        self.incomplete |= response.is_none();
-        if let Some(Hashes { extents, bad_blocks }) = response {
-            for (extent, hash) in extents {
-                self.hashes.entry(extent).or_default().push(hash);
-            }
-            for block in bad_blocks {
-                let first = self.first_bad.entry(block / BLOCKS_PER_EXTENT).or_insert(block);
-                *first = block.min(*first);
-            }
-        }
+    pub fn add(&mut self, cx: &mut Context, piece: Piece, response: Option<Hashes>) -> Verdict {
+        self.responses.extend(response);
         self.outstanding -= 1;
         if self.outstanding > 0 {
             return Verdict::Waiting;
         }
-        if self.incomplete {
+        let (responses, members) = (std::mem::take(&mut self.responses), &cx.members[piece.chunk]);
+        let responded: SlotSet = responses.iter().map(|response| response.slot).collect();
+        if members.number != self.configuration || responded != members.in_sync {
             return Verdict::Retry;
         }
-        let mut differing = std::mem::take(&mut self.first_bad);
-        for (&extent, hashes) in &self.hashes {
-            if hashes.len() != self.replicas || hashes.iter().any(|hash| *hash != hashes[0]) {
-                differing.entry(extent).or_insert(extent * BLOCKS_PER_EXTENT);
+        let mut losses: BTreeMap<Slot, u32> = BTreeMap::new();
+        for extent in extents_of(piece) {
+            for (slot, bad_block) in faults_in(&responses, extent) {
+                let offset = cx.geometry.offset(piece.chunk, bad_block.unwrap_or(extent * BLOCKS_PER_EXTENT));
+                let (drive, corrupt) = (members[slot].location.drive, bad_block.is_some());
+                self.findings.insert(Finding { offset, drive, corrupt });
+                if !corrupt {
+                    *losses.entry(slot).or_default() += 1;
+                }
             }
         }
-        let offsets = differing.into_values().map(|block| cx.geometry.offset(piece.chunk, block));
-        Verdict::Differing(offsets.collect())
+        if self.repair && drop_differing(cx, piece, losses) {
+            return Verdict::Repairing;
+        }
+        Verdict::Done(std::mem::take(&mut self.findings).into_iter().collect())
     }
+}
+
+fn extents_of(Piece { range, .. }: Piece) -> Range<u32> {
+    range.extent()..range.end().div_ceil(BLOCKS_PER_EXTENT)
+}
+
+/// Returns the replicas on which an extent is faulty, each with its first bad block if it has one.
+fn faults_in(responses: &[Hashes], extent: u32) -> Vec<(Slot, Option<u32>)> {
+    let (mut faults, mut intact) = (vec![], vec![]);
+    for Hashes { slot, extents, bad_blocks } in responses {
+        let bad_block = bad_blocks.iter().copied().filter(|block| block / BLOCKS_PER_EXTENT == extent).min();
+        match extents.iter().find(|entry| entry.extent == extent).filter(|_| bad_block.is_none()) {
+            Some(entry) => intact.push((*slot, *entry)),
+            None => faults.push((*slot, bad_block)),
+        }
+    }
+    // The highest version wins. But a discard leaves no version behind once its extent is freed, so there the
+    // majority must decide.
+    let rank = |entry: &&ManifestEntry| {
+        let agreeing = || intact.iter().filter(|(_, other)| other.hash == entry.hash);
+        let discarded = entry.version == Version::ZERO && agreeing().count() * 2 > intact.len();
+        (discarded, entry.version, agreeing().count())
+    };
+    let best = intact.iter().map(|(_, entry)| entry).max_by_key(rank).map(|entry| entry.hash);
+    faults.extend(intact.iter().filter(|(_, entry)| Some(entry.hash) != best).map(|(slot, _)| (*slot, None)));
+    faults
+}
+
+/// Has the replicas dropped that differ, beginning with the one that differs in most extents. The last sound
+/// replica always stays. Returns true if any is dropped.
+fn drop_differing(cx: &mut Context, Piece { chunk, .. }: Piece, losses: BTreeMap<Slot, u32>) -> bool {
+    let mut slots: Vec<(Slot, u32)> = losses.into_iter().collect();
+    slots.sort_by_key(|(_, extents)| std::cmp::Reverse(*extents));
+    let mut any = false;
+    for (slot, _) in slots {
+        if !(cx.sound_replicas(chunk) - SlotSet::of(slot)).is_empty() {
+            mark_outdated(cx, chunk, slot);
+            any = true;
+        }
+    }
+    any
 }

@@ -21,6 +21,8 @@ pub(crate) struct Replica {
     pub(super) announced: (ConfigNumber, ConnectionNumber),
     /// The drive's episode of doubt that this replica's last resync resolved.
     pub(super) resynced_episode: u64,
+    /// The drive's episode of being uncompared in which this replica was last found to be current.
+    pub(super) compared_episode: u64,
     /// The replica is known to be missing data: the drive has no record of it, or refused a write.
     pub deficient: bool,
     /// The only data missing are writes that the drive had no space for.
@@ -189,6 +191,7 @@ impl Chunk {
                 vacant: false,
                 announced: (ConfigNumber(0), ConnectionNumber(0)),
                 resynced_episode: 0,
+                compared_episode: 0,
                 deficient: false,
                 only_out_of_space: false,
                 lost_durable: false,

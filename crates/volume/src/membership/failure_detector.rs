@@ -293,7 +293,9 @@ impl FailureDetector {
 
     fn cause(&self, cx: &Context, recovery: &Recovery, chunk: ChunkIndex, slot: Slot) -> Option<ChangeCause> {
         let replica = &cx.members[chunk][slot];
-        if replica.deficient {
+        if replica.lost_durable {
+            Some(ChangeCause::LostFlushed)
+        } else if replica.deficient {
             Some(ChangeCause::Reported)
         } else if cx.peers.is_in_doubt(replica)
             && (cx.is_serving() || recovery.is_outvoted(cx, chunk, replica))
@@ -457,7 +459,9 @@ fn evidence(
     let copies = u32::from(cx.attached.settings.copies);
     match cause {
         _ if witnesses > copies / 2 => Some(vec![]),
-        ChangeCause::InDoubt | ChangeCause::Reported if witnesses >= 1 => Some(vec![]),
+        ChangeCause::InDoubt | ChangeCause::Reported | ChangeCause::LostFlushed if witnesses >= 1 => {
+            Some(vec![])
+        }
         ChangeCause::Disconnected | ChangeCause::Timeout
             if witnesses >= 1 && cx.peers.is_down(suspect.drive) =>
         {
@@ -499,6 +503,7 @@ pub(crate) fn abandon_call(cx: &mut Context, token: Token) -> Option<Call> {
         }
         Purpose::Verify(_, chunk, slot) | Purpose::Repair(_, chunk, slot) => dropped(chunk, slot),
         Purpose::Reconcile(key, slot) => dropped(key.chunk, slot),
+        Purpose::Compare(round, slot) => dropped(round.chunk, slot),
         Purpose::CheckAbsence(_) => true,
         _ => false,
     };

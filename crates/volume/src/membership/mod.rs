@@ -318,6 +318,12 @@ impl Membership {
         (replica.deficient, replica.lost_durable, replica.resynced_episode) = (false, false, episode);
     }
 
+    /// Records that a comparison found the replica to be current.
+    pub fn mark_compared(&mut self, peers: &Peers, chunk: ChunkIndex, slot: Slot) {
+        let replica = &mut self.chunks[chunk.get()][slot];
+        replica.compared_episode = peers[replica.drive].uncompared_episode;
+    }
+
     pub fn defer_resync(&mut self, chunk: ChunkIndex, slot: Slot, until: Time) {
         self.chunks[chunk.get()][slot].resync_after = until;
     }

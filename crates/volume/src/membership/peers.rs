@@ -42,6 +42,13 @@ pub(crate) struct Drive {
     pub in_doubt: bool,
     /// Counts the reports of doubt. A resync resolves only the episode in which it began.
     pub doubt_episode: u64,
+    /// The drive was mounted uncleanly, and still has the mark that asks for a comparison of its replicas
+    /// (`docs/internals/consistency.md#lost-flushed-writes`).
+    pub uncompared: bool,
+    /// Counts the reports of that mark. A comparison holds only for the episode in which it was made.
+    pub uncompared_episode: u64,
+    /// The drive is not sent the durable watermark, because it may lack writes below it.
+    pub watermark_withheld: bool,
     /// A response from the drive has timed out.
     pub overdue: bool,
     /// The drive had no space or refused a fence. It gets no credit request, fence or repeated write before
@@ -140,6 +147,12 @@ impl Peers {
         drive.in_doubt && replica.resynced_episode != drive.doubt_episode
     }
 
+    /// Whether the replica has not been compared with its peers since an unclean mount of its drive.
+    pub fn is_uncompared(&self, replica: &Replica) -> bool {
+        let drive = &self[replica.drive];
+        drive.uncompared && replica.compared_episode != drive.uncompared_episode
+    }
+
     /// Records a new connection. Returns true if the node's process has restarted since the previous one.
     pub fn connect(
         &mut self,
@@ -161,6 +174,7 @@ impl Peers {
     pub fn apply_handshake(&mut self, now: Time, drive: DriveIx, branch: BranchId, open: &[DriveHello]) {
         let hello = open.iter().find(|hello| hello.drive == self[drive].id);
         self.set_serving(now, drive, hello.is_some_and(|hello| hello.serving));
+        self.set_uncompared(drive, hello.is_some_and(|hello| hello.uncompared.contains(&branch)));
         let drive = &mut self.drives[drive];
         drive.open = hello.is_some();
         drive.failed = hello.is_some_and(|hello| hello.failed);
@@ -192,6 +206,17 @@ impl Peers {
 
     pub fn end_doubt(&mut self, drive: DriveIx) {
         self.drives[drive].in_doubt = false;
+    }
+
+    /// Records whether the drive has the mark. Each report of the mark begins a new episode.
+    pub fn set_uncompared(&mut self, drive: DriveIx, uncompared: bool) {
+        let drive = &mut self.drives[drive];
+        (drive.uncompared, drive.watermark_withheld) = (uncompared, uncompared);
+        drive.uncompared_episode += u64::from(uncompared);
+    }
+
+    pub fn release_watermark(&mut self, drive: DriveIx) {
+        self.drives[drive].watermark_withheld = false;
     }
 
     pub fn back_off(&mut self, drive: DriveIx, until: Time) {

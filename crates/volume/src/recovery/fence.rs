@@ -99,6 +99,7 @@ impl Recovery {
         } else if !cx.peers[drive].in_doubt {
             cx.peers.begin_doubt(drive);
         }
+        cx.peers.set_uncompared(drive, report.uncompared);
         self.drives[drive].report = Some(report);
         cx.dirty = true;
         true

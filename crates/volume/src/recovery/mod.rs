@@ -2,9 +2,11 @@
 //!
 //! - [`fence`] and [`reconcile`] run once, before a new session serves. They lock out the previous session
 //!   and resolve the writes that it left unfinished.
+//! - [`compare`] finds replicas whose drive has lost flushed writes, after an unclean mount.
 //! - [`resync`] brings a stale or new replica up to date while the session serves.
 //! - [`repair`] replaces single corrupt blocks.
 
+pub(crate) mod compare;
 pub(crate) mod fence;
 pub(crate) mod reconcile;
 pub(crate) mod repair;

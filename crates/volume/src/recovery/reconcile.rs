@@ -6,6 +6,9 @@
 //! block comes from the first replica that has it: replicas not in doubt come first, and among those the
 //! highest version.
 //!
+//! An uncompared replica may have lost flushed writes (see [`compare`](super::compare)). If it knows of
+//! nothing in an extent as new as another replica's durable watermark, it only replaces bad blocks there.
+//!
 //! An extent is rewritten in its own generation, and generations are finished from the oldest to the newest,
 //! so that each rests on a settled base. Sealed generations are already identical. A generation whose seal
 //! was aborted is no view of its own, so its extents are rewritten in the next generation, as seen from
@@ -13,7 +16,7 @@
 
 use super::fence::Recovery;
 use crate::context::{Context, Phase, TICK};
-use crate::index::{DriveIx, Slot, SlotSet};
+use crate::index::{DriveIx, Slot, SlotSet, Table};
 use crate::io::reads::{ReadData, covers};
 use crate::io::window::{NewWrite, WriteWindow};
 use crate::rpc::Purpose;
@@ -71,6 +74,8 @@ pub(crate) struct Reconciler {
     reading: BTreeMap<ExtentKey, Reading>,
     /// The newest version that each replica reported for an extent.
     versions: Map<(ExtentKey, Slot), Version>,
+    /// The durable watermark that each drive reported. The drive has all writes up to it.
+    durable: Table<DriveIx, Version>,
     /// No extent is started before this time, because a replica was unreachable or refused a read.
     paused_until: Time,
     rewritten: u64,
@@ -101,8 +106,10 @@ impl Reconciler {
             (Generation(cx.attached.views.first_unsealed().0 - 1), cx.expected_generation());
         let sealing = cx.attached.views.sealing.is_some();
         let mut plan = Reconciler { sealed, oldest, sealing, has_parents, ..Reconciler::default() };
-        // A clean detach leaves nothing to reconcile.
-        for drive in drives.into_iter().filter(|_| !cx.attached.clean) {
+        // A clean detach leaves nothing to reconcile, unless a drive has lost writes since.
+        let any_uncompared = drives.iter().any(|&drive| cx.peers[drive].uncompared);
+        for drive in drives.into_iter().filter(|_| !cx.attached.clean || any_uncompared) {
+            plan.durable[drive] = recovery.report(drive).map_or(Version::ZERO, |r| r.watermarks.durable);
             for run in recovery.take_runs(drive).into_iter().filter(|run| run.generation > sealed) {
                 let Some(chunk) = cx.members.get(run.chunk) else { continue };
                 let Some(slot) = chunk.slot_of(drive).filter(|&s| chunk.required.contains(s)) else {
@@ -114,14 +121,46 @@ impl Reconciler {
                     let key = ExtentKey { generation, chunk: run.chunk, extent };
                     let newest = plan.versions.entry((key, slot)).or_default();
                     *newest = run.version.max(*newest);
-                    if run.version > identical_up_to {
+                    if run.version > identical_up_to && !cx.attached.clean {
                         plan.queued.insert(key);
                     }
                 }
             }
         }
+        if any_uncompared {
+            let disputed = plan.versions.keys().map(|(key, _)| *key).filter(|&key| plan.is_disputed(cx, key));
+            plan.queued.extend(disputed.collect::<Vec<_>>());
+        }
         cx.enter(Phase::Reconciling);
         plan
+    }
+
+    fn reported_version(&self, key: ExtentKey, slot: Slot) -> Version {
+        self.versions.get(&(key, slot)).copied().unwrap_or(Version::ZERO)
+    }
+
+    /// The highest durable watermark among the chunk's replicas. All of them report the extents above it.
+    fn highest_durable(&self, cx: &Context, chunk: ChunkIndex) -> Version {
+        let chunk = &cx.members[chunk];
+        chunk.replicas(chunk.required).map(|replica| self.durable[replica.drive]).max().unwrap_or_default()
+    }
+
+    /// Whether replicas that are all uncompared report different versions of a recent write. No watermark
+    /// would show the comparison which of them is right.
+    fn is_disputed(&self, cx: &Context, key: ExtentKey) -> bool {
+        let chunk = &cx.members[key.chunk];
+        let versions = || chunk.required.iter().map(|slot| self.reported_version(key, slot));
+        chunk.replicas(chunk.required).all(|replica| cx.peers.is_uncompared(replica))
+            && versions().max() > Some(self.highest_durable(cx, key.chunk))
+            && versions().max() != versions().min()
+    }
+
+    /// Whether the replica may have lost flushed writes to the extent, and has none that the others lack.
+    fn may_be_outdated(&self, cx: &Context, key: ExtentKey, slot: Slot) -> bool {
+        let (replica, durable) = (&cx.members[key.chunk][slot], self.highest_durable(cx, key.chunk));
+        cx.peers.is_uncompared(replica)
+            && self.durable[replica.drive] < durable
+            && self.reported_version(key, slot) <= durable
     }
 
     /// The number of extents rewritten.
@@ -159,12 +198,16 @@ impl Reconciler {
     /// Reads the extent from the next replica, or rewrites it if all blocks are found or no replica is left.
     fn read_next(&mut self, cx: &mut Context, window: &mut WriteWindow, key: ExtentKey, reading: Reading) {
         let chunk = &cx.members[key.chunk];
-        let version = |slot| self.versions.get(&(key, slot)).copied().unwrap_or(Version::ZERO);
+        let version = |slot| self.reported_version(key, slot);
         let candidates = chunk.replicas(chunk.required - reading.tried);
         let source = if cx.bugs.has(|b| b.reconcile_lowest) {
             candidates.min_by_key(|replica| version(replica.slot))
         } else {
-            candidates.max_by_key(|replica| (!cx.peers[replica.drive].in_doubt, version(replica.slot)))
+            candidates.max_by_key(|replica| {
+                let (current, sound) =
+                    (!self.may_be_outdated(cx, key, replica.slot), !cx.peers[replica.drive].in_doubt);
+                (current, sound, version(replica.slot), !cx.peers.is_uncompared(replica))
+            })
         };
         let Some(&source) = source.filter(|_| reading.blocks.iter().any(|block| block.content.is_none()))
         else {
@@ -213,6 +256,7 @@ impl Reconciler {
         let chunk = &cx.members[key.chunk];
         let in_doubt = |slot: Slot| cx.peers[chunk[slot].drive].in_doubt;
         let proves_absence = !in_doubt(slot) || chunk.required.iter().all(in_doubt);
+        let only_for_bad_blocks = self.may_be_outdated(cx, key, slot);
         let per_block = || data.runs.iter().flat_map(|run| (0..run.count).map(move |_| run));
         let well_formed = covers(&data.runs, key.range())
             && per_block().filter(|run| run.state == BlockState::Data).count() == data.payload.blocks()
@@ -231,6 +275,9 @@ impl Reconciler {
                 BlockState::Absent => (!self.has_parents).then_some(Content::Zero),
                 BlockState::Bad => None,
             };
+            if only_for_bad_blocks && !block.bad {
+                continue;
+            }
             let takes_older = key.generation == self.oldest || cx.bugs.has(|b| b.reconcile_into_new);
             let in_this_generation =
                 if takes_older { run.generation > self.sealed } else { run.generation == key.generation };

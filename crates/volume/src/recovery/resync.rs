@@ -312,7 +312,7 @@ impl Resync {
     fn choose_source(&self, cx: &Context, window: &WriteWindow, chunk: ChunkIndex) -> Option<Replica> {
         let members = &cx.members[chunk];
         let usable = members.select(members.intersection, |r| {
-            cx.peers.is_readable(r) && !is_starved(cx, window, chunk, r.drive)
+            cx.is_readable(chunk, r) && !is_starved(cx, window, chunk, r.drive)
         });
         // Attempts of neighbouring chunks alternate, so the low bits of the number alone would not vary per
         // chunk.

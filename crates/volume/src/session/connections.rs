@@ -93,6 +93,7 @@ impl Session {
     /// Sends a drive that may have become reachable the fence or the writes that it has missed.
     fn resume_drive(&mut self, drive: DriveIx) {
         self.cx.dirty = true;
+        self.comparer.add_drive(&self.cx, drive);
         match self.cx.phase {
             _ if !self.cx.peers.is_reachable(drive) => {}
             Phase::Creating => {}

@@ -5,7 +5,7 @@
 //!
 //! - [`operations`]: starting operations, and routing their results;
 //! - [`writes`]: acknowledgements and refusals of writes, and flushes;
-//! - [`reconfigure`]: membership changes and resync attempts;
+//! - [`reconfigure`]: membership changes, comparisons and resync attempts;
 //! - [`phases`]: recovery, seals and the end of the session;
 //! - [`connections`] and [`responses`]: input from nodes and from metad;
 //! - [`status`]: the read-only interface.
@@ -34,6 +34,7 @@ use crate::lifecycle::close::Closer;
 use crate::lifecycle::provision::Provisioner;
 use crate::lifecycle::seal::Seal;
 use crate::membership::failure_detector::FailureDetector;
+use crate::recovery::compare::Comparer;
 use crate::recovery::fence::Recovery;
 use crate::recovery::reconcile::Reconciler;
 use crate::recovery::repair::Repairs;
@@ -66,6 +67,7 @@ pub struct Session {
     detector: FailureDetector,
     recovery: Recovery,
     reconciler: Reconciler,
+    comparer: Comparer,
     resync: Resync,
     repairs: Repairs,
     provisioner: Provisioner,
@@ -97,6 +99,7 @@ impl Session {
             detector: FailureDetector::new(now),
             recovery: Recovery::default(),
             reconciler: Reconciler::default(),
+            comparer: Comparer::default(),
             resync: Resync::default(),
             repairs: Repairs::default(),
             provisioner: Provisioner::new(&mut cx, &configurations),
@@ -250,6 +253,7 @@ impl Session {
         if self.cx.phase == Phase::Closed {
             return;
         }
+        self.advance_comparisons(tick);
         self.advance_seal();
         self.advance_job();
         self.provisioner.advance_growth(&mut self.cx);
@@ -267,13 +271,14 @@ impl Session {
         }
     }
 
-    /// Whether any request, membership change, resync, seal, job or growth is in progress.
+    /// Whether any request, membership change, comparison, resync, seal, job or growth is in progress.
     fn has_work(&self) -> bool {
         !self.requests.is_idle()
             || !self.cx.members.undecided().is_empty()
             || self.cx.members.has_queued_lookups()
             || self.cx.rpc.metad_calls().next().is_some()
             || self.resync.is_active()
+            || self.comparer.has_work()
             || self.seal.has_work(&self.cx)
             || self.jobs.has_job()
             || self.provisioner.is_growing()

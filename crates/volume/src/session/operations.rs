@@ -2,7 +2,7 @@
 //!
 //! | operation | stages after the range lock |
 //! | --- | --- |
-//! | write, zero | read the edge blocks if unaligned, wait for the links and for a seal's pause, reserve space, send |
+//! | write, zero | read the edge blocks if unaligned, wait for the links, a seal or a comparison, reserve space, send |
 //! | zero that may take space | first map the range, and wait for the leases instead if it reads as zeroes |
 //! | read | fetch, wait for overlapping writes and for the leases |
 //! | map | query one replica, then the parents, then wait like a read |
@@ -18,7 +18,7 @@ use crate::io::credits::{ProbeOutcome, ProbeResponse};
 use crate::io::op::{OpKind, OpResult, Output, Owner};
 use crate::io::reads::{Fetch, FetchKind, Part, covers};
 use crate::io::split::{Piece, PieceKind};
-use crate::io::verify::{Comparison, Hashes, Verdict};
+use crate::io::verify::{Hashes, Verdict};
 use crate::io::window::NewWrite;
 use crate::io::zeroes;
 use crate::jobs::JobInputs;
@@ -81,10 +81,11 @@ impl Session {
             OpKind::AlreadyZero(_) => unreachable!("the operation has already run"),
             OpKind::Read(_) => self.fetch(id, FetchKind::Guest, piece.range),
             OpKind::Map(_) | OpKind::Fill { .. } => self.start_map(id, piece),
-            OpKind::Verify(_) => match Comparison::start(&mut self.cx, id, piece) {
-                Some(comparison) => op.kind = OpKind::Verify(comparison),
-                None => self.requests.stall(id),
-            },
+            OpKind::Verify(ref mut verification) => {
+                if !verification.start(&mut self.cx, id, piece) {
+                    self.requests.stall(id);
+                }
+            }
             OpKind::Repair(repair) => self.fetch(id, repair.fetch_kind(), piece.range),
         }
     }
@@ -97,7 +98,8 @@ impl Session {
         }
     }
 
-    /// Sends a write, unless it must wait for a seal or for space. It then comes through `send_op` again.
+    /// Sends a write, unless it must wait for a seal, a comparison or space. It then comes through `send_op`
+    /// again.
     pub(super) fn send_op_now(&mut self, id: OpId) {
         let op = &mut self.requests[id];
         if op.owner == Owner::Shrink && self.jobs.is_cancelling() {
@@ -105,6 +107,9 @@ impl Session {
         }
         if self.seal.pauses_writes() {
             return self.seal.pause(id);
+        }
+        if self.comparer.pauses_writes(&self.cx, &self.window, op.piece.chunk) {
+            return self.comparer.pause(&mut self.cx, op.piece.chunk, id);
         }
         let Some(credited) = self.credits.reserve(&mut self.cx, id, op) else { return };
         let Piece { chunk, range, .. } = op.piece;
@@ -263,14 +268,21 @@ impl Session {
 
     pub(super) fn hashes_received(&mut self, id: OpId, hashes: Option<Hashes>) {
         let op = &mut self.requests[id];
-        let OpKind::Verify(comparison) = &mut op.kind else { unreachable!("only a verify requests hashes") };
-        match comparison.add(&self.cx, op.piece, hashes) {
+        let piece = op.piece;
+        let OpKind::Verify(verification) = &mut op.kind else {
+            unreachable!("only a verify requests hashes")
+        };
+        match verification.add(&mut self.cx, piece, hashes) {
             Verdict::Waiting => {}
             Verdict::Retry => {
                 self.requests.stall(id);
                 self.cx.dirty = true;
             }
-            Verdict::Differing(offsets) => self.end_op(id, Ok(Output::Verified(offsets))),
+            Verdict::Repairing => {
+                self.requests.stall(id);
+                self.abort_attempt(piece.chunk);
+            }
+            Verdict::Done(findings) => self.end_op(id, Ok(Output::Verified(findings))),
         }
     }
 

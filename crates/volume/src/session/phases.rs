@@ -63,6 +63,7 @@ impl Session {
         // The previous session may have left unflushed writes on any drive.
         self.flusher.assume_flushed(cx, Version::ZERO);
         cx.peers.drives().for_each(|drive| self.flusher.forget_begun(drive));
+        cx.peers.drives().for_each(|drive| self.comparer.add_drive(cx, drive));
         self.recovery.discard_reports();
         let reconciler = std::mem::take(&mut self.reconciler);
         self.seal.begin_serving(cx, &self.window, reconciler.is_sealing());
@@ -150,6 +151,7 @@ impl Session {
         self.parents.iter_mut().for_each(|parents| *parents = Default::default());
         self.seal.clear();
         self.resync.clear();
+        self.comparer = Default::default();
         self.window.clear();
         self.wait_state.clear();
         self.cx.rpc.clear();

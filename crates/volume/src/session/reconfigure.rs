@@ -58,6 +58,7 @@ impl Session {
             self.reads.forget_tried(chunk);
         }
         self.resync.configuration_changed(cx, chunk);
+        self.comparer.configuration_changed(cx, chunk);
         cx.announce_configuration(chunk);
         self.recompute(chunk);
         for drive in in_doubt {
@@ -179,7 +180,7 @@ impl Session {
     }
 
     fn drop_if_failed(&mut self, chunk: ChunkIndex, drive: DriveIx, dropped: &mut Dropped) {
-        use ChangeCause::{Disconnected, InDoubt, Reported, Timeout, TooSlow};
+        use ChangeCause::{Disconnected, InDoubt, LostFlushed, Reported, Timeout, TooSlow};
         let Some(change) = self.detector.evaluate(&mut self.cx, &self.recovery, chunk, drive) else { return };
         let cause = change.cause;
         self.abort_attempt(chunk);
@@ -187,9 +188,25 @@ impl Session {
         if cause == TooSlow {
             self.detector.begin_holdoff(self.cx.now, drive);
         }
-        let rank =
-            [Disconnected, Timeout, Reported, InDoubt, TooSlow].iter().position(|other| *other == cause);
+        let rank = [Disconnected, Timeout, Reported, InDoubt, LostFlushed, TooSlow]
+            .iter()
+            .position(|other| *other == cause);
         dropped.entry((drive, rank)).or_insert((0, cause)).0 += 1;
+    }
+
+    /// Advances the comparisons after an unclean mount, and sends the writes that have waited for them.
+    pub(super) fn advance_comparisons(&mut self, tick: bool) {
+        if !self.cx.is_serving() || !self.comparer.has_work() {
+            return;
+        }
+        for chunk in self.comparer.end_rounds(&mut self.cx) {
+            self.abort_attempt(chunk);
+        }
+        for id in self.comparer.take_resumed(&self.cx, &self.window) {
+            self.send_op(id);
+        }
+        let awaited = self.reads.stalled_chunks().chain(self.requests.stalled_chunks());
+        self.comparer.advance(&mut self.cx, &self.window, awaited, tick);
     }
 
     /// Advances the running attempts, begins new ones, and removes leaving replicas that have been replaced.
@@ -251,7 +268,7 @@ impl Session {
         }
     }
 
-    fn abort_attempt(&mut self, chunk: ChunkIndex) {
+    pub(super) fn abort_attempt(&mut self, chunk: ChunkIndex) {
         if self.resync.abort(&mut self.cx, chunk) {
             self.recompute(chunk);
         }

@@ -123,6 +123,10 @@ impl Session {
                 cx.peers.end_doubt(drive);
                 cx.dirty = true;
             }
+            (Purpose::Compare(round, slot), Reply::Fingerprint(fingerprint)) => {
+                self.comparer.received(cx, round, slot, fingerprint)
+            }
+            (Purpose::MarkCompared, Reply::Done) => cx.peers.set_uncompared(drive, false),
             (Purpose::BeginResync(attempt), Reply::Done) => self.target_ready(attempt),
             (Purpose::CreateTarget(attempt), Reply::Done) => {
                 self.resync.send_begin(cx, attempt, &self.provisioner)
@@ -139,8 +143,8 @@ impl Session {
                 cx.dirty = true;
                 self.jobs.flatten().into_iter().for_each(|flatten| flatten.relink_recorded(round, drive));
             }
-            (Purpose::Verify(op, ..), Reply::Verified { extents, bad }) => {
-                self.hashes_received(op, Some(Hashes { extents, bad_blocks: bad }));
+            (Purpose::Verify(op, _, slot), Reply::Verified { extents, bad }) => {
+                self.hashes_received(op, Some(Hashes { slot, extents, bad_blocks: bad }));
             }
             (Purpose::Repair(op, ..), Reply::Done) => self.repair_ended(op, true),
             (Purpose::Ping, _) => self.drive_serves_again(drive),
@@ -190,7 +194,10 @@ impl Session {
                 self.query_refused(call, token, refusal, Some(chunk));
             }
             Purpose::Presence(section) => self.query_refused(call, token, refusal, Some(section.chunk)),
-            Purpose::CheckAbsence(_) => self.query_refused(call, token, refusal, None),
+            Purpose::Compare(round, _) => self.query_refused(call, token, refusal, Some(round.chunk)),
+            Purpose::CheckAbsence(_) | Purpose::MarkCompared => {
+                self.query_refused(call, token, refusal, None)
+            }
             // Any other refusal comes from the drive itself, which shows that it serves.
             Purpose::Ping if !is_unavailable(refusal) => self.drive_serves_again(drive),
             Purpose::Ping
@@ -255,6 +262,8 @@ impl Session {
             }
             Purpose::CheckAbsence(round) => self.absence_checked(round, None),
             Purpose::Verify(op, ..) => self.hashes_received(op, None),
+            Purpose::Compare(round, _) => self.comparer.round_failed(round),
+            Purpose::MarkCompared => self.comparer.mark_failed(),
             Purpose::Repair(op, ..) => self.repair_ended(op, false),
             Purpose::Reconcile(key, _) => self.reconciler.requeue(self.cx.now, key),
             Purpose::Create => self.provisioner.batch_failed(call.drive, false),

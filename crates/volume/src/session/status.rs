@@ -238,14 +238,15 @@ impl Session {
 
     /// Describes the internal state for the message of a failing test. The format is not stable.
     pub fn debug_summary(&self) -> String {
-        let Session { cx, flusher, detector, resync, seal, parents, .. } = self;
+        let Session { cx, flusher, detector, comparer, resync, seal, parents, .. } = self;
         let Context { phase, generation, peers, rpc, .. } = cx;
         let proposals: Vec<_> =
             cx.members.undecided().iter().map(|&chunk| &cx.members[chunk].proposal).collect();
         let (views, requests, writes) = (&cx.attached.views, self.requests.describe(), self.window.len());
         format!(
             "{phase:?} in {generation:?}, {requests}, {writes} writes in the window, proposals {proposals:?}, \
-             {peers:?}, {detector:?}, {rpc:?}, {flusher:?}, {resync:?}, {seal:?}, {views:?}, {parents:?}"
+             {peers:?}, {detector:?}, {rpc:?}, {flusher:?}, {comparer:?}, {resync:?}, \
+             {seal:?}, {views:?}, {parents:?}"
         )
     }
 

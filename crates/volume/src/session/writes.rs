@@ -51,7 +51,7 @@ impl Session {
                 true
             }
         };
-        self.cx.dirty |= self.cx.is_recovering() || self.seal.pauses_writes();
+        self.cx.dirty |= self.cx.is_recovering() || self.seal.pauses_writes() || self.comparer.has_paused();
         progressed
     }
 

@@ -241,7 +241,7 @@ fn verify_compares_only_the_clones_own_blocks() {
     ancestors(&mut world).refusal_override = Some(Refusal::NoDrive);
     serve(&mut world);
     write_and_wait(&mut world, 0, &block_of(5));
-    let ticket = submit(&mut world, GuestOp::Verify { offset: 0, len: CHUNK });
+    let ticket = submit(&mut world, GuestOp::Verify { offset: 0, len: CHUNK, repair: false });
     complete(&mut world, ticket);
     assert_eq!(world.history.verified[&ticket], (vec![], CHUNK));
 }

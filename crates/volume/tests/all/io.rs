@@ -363,7 +363,7 @@ fn verify_reports_the_extents_that_differ() {
     }
     world.run_rounds(40);
     let verify = |world: &mut World| {
-        let ticket = submit(world, 0, GuestOp::Verify { offset: 0, len: 16 << 20 });
+        let ticket = submit(world, 0, GuestOp::Verify { offset: 0, len: 16 << 20, repair: false });
         world.run_rounds(60);
         world.history.verified.get(&ticket).cloned().expect("the verify has completed")
     };

@@ -128,10 +128,6 @@ impl FakeNode {
 }
 
 impl StateMachine for FakeNode {
-    fn verification(&self, _: proto::RequestId) -> Option<node::VerifyState> {
-        None
-    }
-
     fn drives(&self) -> Vec<DriveView> {
         self.drives.clone()
     }

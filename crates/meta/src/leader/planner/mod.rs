@@ -377,7 +377,8 @@ impl Service {
         let job = state.running_job(branch).is_some_and(|job| self.consolidations.parked(job).is_none());
         let ordered = self.planner.wanted.contains_key(&branch)
             || self.planner.balance.wants(branch)
-            || self.needs_repair(state, branch);
+            || self.needs_repair(state, branch)
+            || self.needs_comparison(state, branch);
         if row.pending_placement().is_some() || to_seal || job || ordered {
             return true;
         }

@@ -53,6 +53,7 @@ impl Service {
         self.drive_checks(state, &conditions, &mut checks);
         self.growth_checks(state, &mut checks);
         self.report_checks(state, &mut checks);
+        self.comparison_checks(state, &mut checks);
         self.clock_check(&mut checks);
         self.run_checks(state, &mut checks);
         self.future_snapshot_check(state, &mut checks);

@@ -113,6 +113,9 @@ impl MetaState {
             | Op::Balance
             | Op::MoveFinished { .. } => self.dispatch_job(at, op),
             Op::VolumeShrink { .. } | Op::Shrunk { .. } => self.dispatch_job(at, op),
+            Op::Verified { branch, differing } => {
+                Response::Internal(self.apply_verified(at, *branch, differing))
+            }
             Op::CorruptionReported { branch, report } => {
                 Response::Node(self.apply_corruption_report(at, *branch, *report))
             }

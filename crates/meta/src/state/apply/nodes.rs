@@ -378,6 +378,12 @@ impl MetaState {
         self.mark_dirty(Key::Drive(*id));
         self.record_change(Change::Nodes);
         self.require_new_inventory(*id);
+        // A drive that lost flushed writes may also have lost retention lists that it had acknowledged.
+        let branches: Vec<_> =
+            self.index.uses.get(id).into_iter().flat_map(|uses| uses.keys()).copied().collect();
+        for branch in branches {
+            self.queue_lists_for_changed(branch, &[*id].into());
+        }
         self.collect_orphans(*id, orphans);
         MetaResponse::DriveConfirmed { drive: *id }
     }

@@ -519,6 +519,17 @@ impl MetaState {
         MetaResponse::Ok
     }
 
+    /// Records the result of a verification. Returns false if the branch has been deleted.
+    pub(crate) fn apply_verified(&mut self, at: u64, branch: BranchId, differing: &[DriveId]) -> bool {
+        let Some(row) = self.branches.get_mut(&branch) else { return false };
+        let known = std::mem::replace(&mut row.differing, differing.to_vec());
+        self.mark_dirty(Key::Branch(branch));
+        for &drive in differing.iter().filter(|drive| !known.contains(drive)) {
+            self.log_event(at, EventKind::ReplicaDiffers { name: self.branch_name(branch), drive });
+        }
+        true
+    }
+
     /// Returns the branches that have a session on the node.
     pub fn sessions_on(&self, node: NodeId) -> Vec<BranchId> {
         self.index.sessions.get(&node).map(|s| s.iter().copied().collect()).unwrap_or_default()
@@ -574,6 +585,7 @@ impl Cause {
             ChangeCause::Timeout => (1, 0),
             ChangeCause::Reported => (2, 0),
             ChangeCause::InDoubt => (3, 0),
+            ChangeCause::LostFlushed => (3, 1),
             ChangeCause::TooSlow => (4, 0),
             ChangeCause::Promoted(n) => (5, n),
             ChangeCause::Removed => (6, 0),

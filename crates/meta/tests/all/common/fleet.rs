@@ -53,6 +53,8 @@ pub struct FakeNode {
     pub failed: bool,
     /// Branches that the drive reports as in doubt.
     pub in_doubt: Vec<BranchId>,
+    /// The branches that the node reports as uncompared.
+    pub uncompared: Vec<BranchId>,
     pub second_drive: Option<DriveId>,
     /// While set, heartbeats omit the node's drives, as if they could not be mounted.
     pub drives_missing: bool,
@@ -714,6 +716,7 @@ impl Fleet {
             free_replica_slots: self.replicas_left,
             path: "p".into(),
             in_doubt: node.in_doubt.clone(),
+            uncompared: node.uncompared.clone(),
             bad_blocks: self.damage.get(&id).cloned().unwrap_or_default(),
             scrub_percent: 0,
             largest: Vec::new(),

@@ -582,12 +582,13 @@ fn a_failed_proposal_is_reported_and_retried() {
 #[test]
 fn a_verify_request_is_forwarded_to_a_session() {
     let (mut fleet, branch) = Fleet::with_volume(3, 16);
-    let verify = || AdminRequest::VolumeVerify { name: "v".into(), request: proto::RequestId(5) };
-    assert_eq!(fleet.admin(verify()).unwrap_err().code(), 1204, "a session must be assigned first");
+    let request = proto::RequestId(5);
+    let verify = || AdminRequest::VolumeVerify { name: "v".into(), request, repair: true };
+    assert!(matches!(fleet.admin(verify()), Ok(AdminResponse::Verification { status: None, .. })));
     fleet.until("a session", 5, |fleet| fleet.state.branches()[&branch].session.is_some());
-    let Ok(AdminResponse::Verifying { node }) = fleet.admin(verify()) else { panic!() };
-    let order = WatchUpdate::Verify { branch, request: proto::RequestId(5) };
-    assert!(fleet.nodes[&node].inbox.contains(&order));
+    fleet.admin(verify()).unwrap();
+    let node = fleet.state.branches()[&branch].session.unwrap().node;
+    assert!(fleet.nodes[&node].inbox.contains(&WatchUpdate::Verify { branch, request, repair: true }));
     fleet.settle(90);
 }
 

@@ -30,6 +30,8 @@ pub struct Metad {
     pub(super) now: Time,
     /// Watch updates that the cluster has yet to deliver.
     pub(super) outgoing: Vec<(NodeId, WatchUpdate)>,
+    /// The response to the latest administrative request.
+    admin_response: Option<meta::AdminResponse>,
     /// Every request except heartbeats, with its sender and metad's response.
     pub log: Vec<(NodeId, MetaRequest, MetaResponse)>,
     /// The stalls in each node's latest heartbeat.
@@ -90,8 +92,8 @@ impl Metad {
                     }
                     ServiceEffect::RespondToNode { response, .. } => to_node = Some(response),
                     ServiceEffect::Push { node, update } => self.outgoing.push((node, update)),
-                    ServiceEffect::RespondToAdmin { .. } => {
-                        unreachable!("tests apply admin commands directly")
+                    ServiceEffect::RespondToAdmin { response, .. } => {
+                        self.admin_response = response.map(Result::unwrap)
                     }
                 }
             }
@@ -141,6 +143,12 @@ impl Metad {
             "{command:?}: {response:?}"
         );
         self.handle(ServiceEvent::StateChanged);
+    }
+
+    /// Sends an administrative request to the leader, and panics if it is refused.
+    pub fn admin(&mut self, request: meta::AdminRequest) -> meta::AdminResponse {
+        self.handle(ServiceEvent::Admin { token: Token(0), id: None, request });
+        self.admin_response.take().unwrap()
     }
 
     pub fn add_drive(&mut self, node: u32) {

@@ -46,6 +46,7 @@ fn scope() -> impl Strategy<Value = Scope> {
             incarnation: Incarnation(a[2]),
             configuration: ConfigNumber(a[3]),
             watermarks: Watermarks { committed, durable },
+            accept_uncompared: b[0] % 2 == 1,
         }
     })
 }
@@ -161,6 +162,10 @@ fn request_of() -> impl Strategy<Value = Request> {
         n.prop_map(|number| Request::ResyncFetch { number }),
         n.prop_map(|number| Request::ResyncEnd { number }),
         Just(Request::ClearDoubt),
+        Just(Request::MarkCompared),
+        (generations(), any::<bool>(), any::<u32>()).prop_map(|(views, include_head, first)| {
+            Request::Fingerprint { views, include_head, first_unsealed: Generation(first) }
+        }),
         (view(), range(), any::<bool>(), process()).prop_map(
             |(view, range, bypass_cache, source_process)| {
                 Request::Read { view, range, bypass_cache, source_process }
@@ -226,6 +231,7 @@ fn report() -> impl Strategy<Value = FenceReport> {
         |(fence, in_doubt, v, es)| FenceReport {
             fence,
             in_doubt,
+            uncompared: !in_doubt,
             lost_writes: vec![(ChunkIndex(fence), v)],
             watermarks: Watermarks { committed: v, durable: v },
             more: fence % 2 == 1,
@@ -305,12 +311,22 @@ fn reply_of() -> impl Strategy<Value = Reply> {
         (prop::collection::vec(entry, 0..9), any::<Option<u32>>())
             .prop_map(|(entries, next)| Reply::Manifest { entries, next }),
         any::<[u64; 2]>().prop_map(|[hash, extents]| Reply::Digest { hash, extents }),
+        (any::<[u64; 2]>(), version(), version()).prop_map(|([hash, extents], flushed, newest)| {
+            Reply::Fingerprint(crate::message::Fingerprint { hash, extents, flushed, newest })
+        }),
         (any::<u32>(), any::<bool>()).prop_map(|(granted, allocated)| Reply::Credit { granted, allocated }),
         runs().prop_map(|runs| Reply::Map { runs }),
         any::<bool>().prop_map(|any| Reply::Absence { any }),
         usage().prop_map(Reply::Usage),
         (
-            prop::collection::vec((0..1u32 << 16, any::<u64>()), 0..5),
+            prop::collection::vec(
+                (0..1u32 << 16, version(), any::<u64>()).prop_map(|(extent, version, hash)| ManifestEntry {
+                    extent,
+                    version,
+                    hash
+                }),
+                0..5
+            ),
             prop::collection::vec(0..1u32 << 20, 0..5)
         )
             .prop_map(|(extents, bad)| Reply::Verified { extents, bad }),
@@ -586,6 +602,7 @@ fn header_offsets_match_the_specification() {
             epoch: Epoch(0x44),
             incarnation: Incarnation(0x55),
             configuration: ConfigNumber(0x66),
+            accept_uncompared: false,
             watermarks: Watermarks {
                 committed: Version::new(Epoch(0x77), 0x88),
                 durable: Version::new(Epoch(0x99), 0xaa),

@@ -98,8 +98,9 @@ impl History {
                 self.maps.insert(ticket, runs);
                 vec![]
             }
-            GuestReply::Verified { differing, bytes } => {
-                self.verified.insert(ticket, (differing, bytes));
+            GuestReply::Verified { findings, bytes } => {
+                self.verified
+                    .insert(ticket, (findings.iter().map(|finding| finding.offset).collect(), bytes));
                 vec![]
             }
             GuestReply::Done | GuestReply::PartlyDiscarded => vec![],

@@ -352,6 +352,7 @@ impl World {
                     failed: false,
                     serving: true,
                     in_doubt: if disk.in_doubt { vec![BRANCH] } else { vec![] },
+                    uncompared: vec![],
                 }
             })
             .collect();

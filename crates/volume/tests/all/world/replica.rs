@@ -236,6 +236,7 @@ impl Drive {
         FenceReport {
             fence,
             in_doubt: self.in_doubt,
+            uncompared: false,
             lost_writes: self.lost.into_iter().map(|v| (ChunkIndex(0), v)).collect(),
             watermarks: self.watermarks,
             runs,
@@ -396,7 +397,11 @@ impl Drive {
                 let list = (first_extent..first_extent + extents)
                     .map(|e| {
                         let v = (e * 16..e * 16 + 16).map(|b| self.value(scope.chunk.0, b));
-                        (e, v.fold(17, |h: u64, x| h.wrapping_mul(31).wrapping_add(x)))
+                        let hash = v.fold(17, |h: u64, x| h.wrapping_mul(31).wrapping_add(x));
+                        let blocks =
+                            (e * 16..e * 16 + 16).filter_map(|b| self.current.get(&(scope.chunk.0, b)));
+                        let version = blocks.map(|block| block.version).max().unwrap_or_default();
+                        ManifestEntry { extent: e, version, hash }
                     })
                     .collect();
                 vec![frame(Reply::Verified { extents: list, bad: vec![] })]

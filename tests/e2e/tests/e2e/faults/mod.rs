@@ -7,6 +7,7 @@ mod fencing;
 mod full_drives;
 mod hung_drive;
 mod last_copy;
+mod lost_writes;
 pub mod metadata_loss;
 mod node_failure;
 mod power_loss;

@@ -67,29 +67,26 @@ fn dead_or_hung_metad_follower_is_reported() -> Result<()> {
     cluster.destroy()
 }
 
-/// Only the blockd that runs a volume's session can verify the volume. Without `--dir`, blockctl cannot find
-/// that blockd's socket by itself, just as on another machine.
+/// With `--endpoint`, blockctl has no access to any node's admin socket.
 #[test]
-fn verify_on_the_wrong_node_names_the_right_one() -> Result<()> {
+fn verify_works_from_any_machine_with_or_without_a_session() -> Result<()> {
     let cluster = cluster_with_volume(&Host::shared()?)?;
     let status = cluster.json("dev status")?;
     let metads: Vec<&str> = status.list("processes")?.iter().filter_map(|p| p["address"].as_str()).collect();
-    let verify_through = |socket: &Path| {
-        let mut blockctl = cluster.host().command("blockctl");
-        blockctl
+    let verify = || {
+        cluster
+            .host()
+            .command("blockctl")
             .args(["--endpoint", &metads.join(",")])
-            .words("volume verify v --socket")
-            .arg(socket)
-            .outcome()
+            .words("volume verify v")
+            .run()
     };
 
+    cluster.wait("v", "detached")?;
+    verify()?;
     let guest = cluster.start_load("n1", "v", "v.log", "--depth 2")?;
     cluster.wait("v", "attached")?;
-    for socket in [cluster.admin_socket("n2"), cluster.path("missing.sock")] {
-        let refusal = verify_through(&socket)?.error_code("E1215")?.exit_code(8)?;
-        refusal.mentions(&["on node n1", "fix: run this on n1: blockctl volume verify v"])?;
-    }
-    verify_through(&cluster.admin_socket("n1"))?.success()?;
+    verify()?;
     guest.stop()?;
     cluster.destroy()
 }

@@ -1,0 +1,422 @@
+//! Drives that lose flushed writes: the comparison after an unclean mount, and `volume verify`.
+
+use super::*;
+use meta::view::Health;
+use meta::{AdminRequest, AdminResponse};
+use proto::RequestId;
+use proto::verify::VerifyStatus;
+use store::medium::Medium;
+
+const EXTENT: u64 = 65_536;
+const NODES: [u32; 3] = [1, 2, 3];
+/// The offset and fill byte of each block after [`with_old_data`], and after [`write_new_data`].
+const OLD: [(u64, u8); 3] = [(0, 1), (2 * EXTENT, 1), (4 * EXTENT, 0)];
+const NEW: [(u64, u8); 3] = [(0, 2), (2 * EXTENT, 0), (4 * EXTENT, 2)];
+
+fn flush(cluster: &mut Cluster) {
+    cluster.execute(3, 1, GuestOp::Flush, Span::secs(8)).unwrap();
+}
+
+/// Returns a volume that is open as export 1 on node 3, with old data that all drives have checkpointed.
+fn with_old_data() -> (Cluster, BranchId) {
+    let (mut cluster, branch) = with_volume(2);
+    cluster.open(3, 1, "v");
+    cluster.write(3, 1, 0, &[1; 4096]);
+    cluster.write(3, 1, 2 * EXTENT, &[1; 4096]);
+    flush(&mut cluster);
+    cluster.run(Span::secs(60));
+    (cluster, branch)
+}
+
+fn discard_old_data(cluster: &mut Cluster) {
+    let discard = GuestOp::Discard { offset: 2 * EXTENT, len: EXTENT, fua: true };
+    cluster.execute(3, 1, discard, Span::secs(8)).unwrap();
+}
+
+/// Overwrites one extent, discards another and writes a third for the first time.
+fn write_new_data(cluster: &mut Cluster) {
+    cluster.write(3, 1, 0, &[2; 4096]);
+    discard_old_data(cluster);
+    cluster.write(3, 1, 4 * EXTENT, &[2; 4096]);
+    flush(cluster);
+}
+
+fn detach(cluster: &mut Cluster, branch: BranchId) {
+    cluster.close(3, 1);
+    cluster.wait_for(Span::secs(8), |cluster| cluster.metad.holder(branch).is_none());
+    assert!(cluster.metad.branch(branch).clean);
+}
+
+fn ignore_flushes(cluster: &mut Cluster, liars: &[u32]) {
+    liars.iter().for_each(|&node| cluster.host(node).media[0].ignore_flushes());
+}
+
+/// Cuts the power of all nodes and restores it. The `liars` lose everything since they began to ignore flushes.
+fn cycle_power(cluster: &mut Cluster, liars: &[u32]) {
+    for &node in liars {
+        cluster.host(node).media[0].power_loss(&mut |_| 0);
+        cluster.host(node).media[0].honor_flushes();
+    }
+    NODES.into_iter().for_each(|node| cluster.power_off(node));
+    NODES.into_iter().for_each(|node| cluster.start(node));
+}
+
+fn take_image(cluster: &mut Cluster, node: u32) -> Medium {
+    let mut image = cluster.host(node).media[0].clone();
+    image.kill(&mut |_| 0);
+    image
+}
+
+fn restore_image(cluster: &mut Cluster, node: u32, image: Medium) {
+    cluster.kill(node);
+    cluster.host(node).media[0] = image;
+    cluster.start(node);
+}
+
+/// Shuts a node down cleanly. Its process then has to be started again.
+fn stop(cluster: &mut Cluster, node: u32) {
+    cluster.inject(node, Event::Shutdown);
+    cluster.wait_for(Span::secs(15), |cluster| cluster.seen.stopped.contains(&NodeId(node)));
+    cluster.kill(node);
+}
+
+#[track_caller]
+fn assert_reads(cluster: &mut Cluster, node: u32, export: u64, blocks: [(u64, u8); 3]) {
+    for (offset, fill) in blocks {
+        assert_eq!(cluster.read(node, export, offset, 4096)[0], fill, "at byte {offset}");
+    }
+}
+
+/// Waits until the drives of `nodes` are mounted and have been compared.
+#[track_caller]
+fn wait_compared(cluster: &mut Cluster, nodes: &[u32]) {
+    cluster.wait_for(Span::secs(30), |cluster| {
+        nodes.iter().all(|&node| {
+            cluster.node(node).stores().any(|(_, store)| store.is_serving() && store.uncompared().is_empty())
+        })
+    });
+}
+
+#[track_caller]
+fn assert_heals(cluster: &mut Cluster, branch: BranchId) {
+    wait_compared(cluster, &NODES);
+    assert!(cluster.metad.is_healthy(branch));
+    assert_replicas_equal(cluster, branch, &NODES);
+}
+
+/// Returns the level and message of each health check with this code.
+fn checks(cluster: &mut Cluster, code: &str) -> Vec<(Health, String)> {
+    let AdminResponse::Cluster(view) = cluster.metad.admin(AdminRequest::ClusterStatus) else { panic!() };
+    view.checks
+        .into_iter()
+        .filter(|check| check.code == code)
+        .map(|check| (check.health, check.message))
+        .collect()
+}
+
+fn count_volume_notices(cluster: &Cluster, filter: impl Fn(&volume::Notice) -> bool) -> usize {
+    cluster.count_notices(|notice| matches!(notice, Notice::Volume { notice, .. } if filter(notice)))
+}
+
+#[test]
+fn the_newest_flushed_data_wins_after_a_power_loss_of_all_nodes() {
+    // The longer the pause, the more of the new data lies below the durable watermark.
+    for (liars, pause_ms) in [&[1][..], &[1, 2]].into_iter().flat_map(|l| [0, 1500, 5000].map(|ms| (l, ms))) {
+        for clean in [false, true] {
+            let (mut cluster, branch) = with_old_data();
+            ignore_flushes(&mut cluster, liars);
+            write_new_data(&mut cluster);
+            if clean {
+                detach(&mut cluster, branch);
+            }
+            cluster.run(Span::millis(pause_ms));
+            cycle_power(&mut cluster, liars);
+            cluster.open(1, 2, "v");
+            assert_reads(&mut cluster, 1, 2, NEW);
+            assert_heals(&mut cluster, branch);
+            assert_reads(&mut cluster, 1, 2, NEW);
+        }
+    }
+}
+
+/// The good replica has freed the extent, so it has no version to show for it.
+#[test]
+fn a_discard_that_two_drives_lost_stays_in_effect() {
+    let (mut cluster, branch) = with_old_data();
+    ignore_flushes(&mut cluster, &[1, 2]);
+    discard_old_data(&mut cluster);
+    cluster.run(Span::secs(60));
+    cycle_power(&mut cluster, &[1, 2]);
+    assert_heals(&mut cluster, branch);
+    cluster.open(1, 2, "v");
+    assert_reads(&mut cluster, 1, 2, [OLD[0], NEW[1], OLD[2]]);
+}
+
+/// The lying drive reports its old extent as recent, and the others report nothing.
+#[test]
+fn reconciliation_does_not_spread_outdated_data() {
+    let (mut cluster, branch) = with_old_data();
+    cluster.write(3, 1, 0, &[7; 4096]);
+    cluster.write(3, 1, 2 * EXTENT, &[7; 4096]);
+    flush(&mut cluster);
+    ignore_flushes(&mut cluster, &[1]);
+    write_new_data(&mut cluster);
+    cluster.run(Span::secs(60));
+    cycle_power(&mut cluster, &[1]);
+    cluster.open(2, 2, "v");
+    assert_heals(&mut cluster, branch);
+    assert_reads(&mut cluster, 2, 2, NEW);
+}
+
+#[test]
+fn a_snapshot_is_compared_even_if_the_heads_agree() {
+    for pause_ms in [0, 5000] {
+        let (mut cluster, branch) = with_old_data();
+        ignore_flushes(&mut cluster, &[1, 2]);
+        cluster.write(3, 1, 0, &[2; 4096]);
+        take_snapshot(&mut cluster, branch, "s");
+        cluster.write(3, 1, 0, &[1; 4096]);
+        detach(&mut cluster, branch);
+        cluster.run(Span::millis(pause_ms));
+        cycle_power(&mut cluster, &[1, 2]);
+        assert_heals(&mut cluster, branch);
+        cluster.run(Span::secs(2));
+        cluster.kill(3);
+        cluster.open(1, 2, "v@s");
+        assert_reads(&mut cluster, 1, 2, [NEW[0], OLD[1], OLD[2]]);
+    }
+}
+
+#[test]
+fn a_lost_retention_list_is_sent_again() {
+    let (mut cluster, branch) = with_old_data();
+    ignore_flushes(&mut cluster, &[1]);
+    take_snapshot(&mut cluster, branch, "s");
+    detach(&mut cluster, branch);
+    cycle_power(&mut cluster, &[1]);
+    assert_heals(&mut cluster, branch);
+    assert!(cluster.store(1).serves_snapshot(branch, ChunkIndex(0), Generation::FIRST));
+}
+
+#[test]
+fn writes_behind_a_damaged_journal_header_are_restored_after_a_kill() {
+    let (mut cluster, branch) = with_old_data();
+    let headers = |medium: &Medium| -> Vec<u64> {
+        let pages = (0..8 << 20).step_by(4096);
+        pages.filter(|&offset| medium.get(offset, 1).bytes().starts_with(b"BLOCKDJR")).collect()
+    };
+    let earlier = headers(&cluster.host(1).media[0]);
+    write_new_data(&mut cluster);
+    detach(&mut cluster, branch);
+    cluster.kill(1);
+    let medium = &mut cluster.host(1).media[0];
+    // An intact later header would show that a flushed batch is missing, and the mount would be refused.
+    for offset in headers(medium).into_iter().filter(|offset| !earlier.contains(offset)) {
+        medium.flip_bit(offset, 200);
+    }
+    cluster.start(1);
+    cluster.open(1, 2, "v");
+    assert_reads(&mut cluster, 1, 2, NEW);
+    assert_heals(&mut cluster, branch);
+    assert_eq!(count_volume_notices(&cluster, |n| matches!(n, volume::Notice::Outdated { .. })), 1);
+}
+
+#[test]
+fn a_restored_image_is_repaired_in_a_detached_volume() {
+    let (mut cluster, branch) = with_old_data();
+    let image = take_image(&mut cluster, 1);
+    write_new_data(&mut cluster);
+    detach(&mut cluster, branch);
+    restore_image(&mut cluster, 1, image);
+    assert_heals(&mut cluster, branch);
+    cluster.run(Span::secs(5));
+    assert_eq!((checks(&mut cluster, "REPLICA_UNCOMPARED"), cluster.metad.holder(branch)), (vec![], None));
+    cluster.open(1, 2, "v");
+    assert_reads(&mut cluster, 1, 2, NEW);
+}
+
+/// The node is back before the session would drop it.
+#[test]
+fn a_restored_image_is_repaired_under_a_running_guest() {
+    let (mut cluster, branch) = with_old_data();
+    let image = take_image(&mut cluster, 1);
+    write_new_data(&mut cluster);
+    restore_image(&mut cluster, 1, image);
+    cluster.write(3, 1, 4096, &[3; 4096]);
+    assert_heals(&mut cluster, branch);
+    assert_reads(&mut cluster, 3, 1, NEW);
+    assert_eq!(count_volume_notices(&cluster, |n| matches!(n, volume::Notice::Outdated { .. })), 1);
+}
+
+/// Either would make the replica look current to the next session.
+#[test]
+fn an_outdated_replica_gets_no_write_and_no_durable_watermark_before_it_is_dropped() {
+    let (mut cluster, branch) = with_old_data();
+    let durable = |cluster: &Cluster| cluster.store(1).branch(branch).unwrap().watermarks.durable;
+    let (image, before) = (take_image(&mut cluster, 1), durable(&cluster));
+    write_new_data(&mut cluster);
+    cluster.metad.set_leader(false);
+    restore_image(&mut cluster, 1, image);
+    cluster.run(Span::secs(3));
+    assert_reads(&mut cluster, 3, 1, NEW);
+    let write = cluster.submit_write(3, 1, 4096, &[3; 4096]);
+    cluster.run(Span::secs(3));
+    assert_eq!(cluster.store(1).block(branch, ChunkIndex(0), 1, View::Head).unwrap().0, BlockView::Absent);
+    assert_eq!(durable(&cluster), before);
+    cluster.metad.set_leader(true);
+    cluster.wait(1, write, Span::secs(8)).unwrap();
+    assert_heals(&mut cluster, branch);
+}
+
+#[test]
+fn an_absent_peer_does_not_hold_up_the_comparison() {
+    let (mut cluster, branch) = with_old_data();
+    let image = take_image(&mut cluster, 1);
+    write_new_data(&mut cluster);
+    detach(&mut cluster, branch);
+    cluster.kill(3);
+    restore_image(&mut cluster, 1, image);
+    wait_compared(&mut cluster, &[1, 2]);
+    assert_replicas_equal(&cluster, branch, &[1, 2]);
+    cluster.open(1, 2, "v");
+    assert_reads(&mut cluster, 1, 2, NEW);
+    cluster.write(1, 2, 0, &[3; 4096]);
+}
+
+#[test]
+fn the_last_replica_is_read_uncompared_with_a_health_warning() {
+    let (mut cluster, branch) = with_old_data();
+    detach(&mut cluster, branch);
+    NODES.into_iter().for_each(|node| cluster.kill(node));
+    cluster.start(1);
+    cluster.run(Span::secs(30));
+    assert!(cluster.metad.is_healthy(branch), "no session may drop the peers only to compare one replica");
+    cluster.open(1, 2, "v");
+    assert_reads(&mut cluster, 1, 2, OLD);
+    cluster.run(Span::secs(5));
+    let warnings = checks(&mut cluster, "REPLICA_UNCOMPARED");
+    assert!(matches!(&warnings[..], [(Health::Warn, message)] if message.contains("n1")), "{warnings:?}");
+    [2, 3].into_iter().for_each(|node| cluster.start(node));
+    assert_heals(&mut cluster, branch);
+}
+
+#[test]
+fn a_snapshot_is_read_from_an_uncompared_replica_only_as_a_last_choice() {
+    let (mut cluster, branch) = with_old_data();
+    take_snapshot(&mut cluster, branch, "s");
+    detach(&mut cluster, branch);
+    // A read of this block shows up in the drive's counters.
+    let offset = cluster.store(1).data_offset(branch, ChunkIndex(0), 0).unwrap();
+    cluster.open(3, 2, "v@s");
+    assert_reads(&mut cluster, 3, 2, OLD);
+    cluster.metad.set_leader(false);
+    let restart = |cluster: &mut Cluster, node| {
+        cluster.kill(node);
+        cluster.start(node);
+        cluster.run(Span::secs(2));
+    };
+    restart(&mut cluster, 1);
+    cluster.host(1).media[0].flip_bit(offset, 5);
+    // With its own drive gone, node 3 would try node 1 next.
+    cluster.break_drive(3);
+    assert_reads(&mut cluster, 3, 2, OLD);
+    assert_eq!(cluster.node(1).drive_views()[0].corruption.found_blocks, 0);
+    restart(&mut cluster, 2);
+    assert_reads(&mut cluster, 3, 2, OLD);
+    assert_eq!(cluster.node(1).drive_views()[0].corruption.found_blocks, 1);
+}
+
+#[test]
+fn the_mark_survives_restarts_until_the_comparison_is_done() {
+    let (mut cluster, branch) = with_old_data();
+    let image = take_image(&mut cluster, 1);
+    write_new_data(&mut cluster);
+    detach(&mut cluster, branch);
+    cluster.metad.set_leader(false);
+    restore_image(&mut cluster, 1, image);
+    for _ in 0..2 {
+        cluster.run(Span::secs(2));
+        stop(&mut cluster, 1);
+        cluster.start(1);
+    }
+    cluster.run(Span::secs(2));
+    assert_eq!(cluster.store(1).uncompared(), [branch]);
+    cluster.metad.set_leader(true);
+    assert_heals(&mut cluster, branch);
+    cluster.run(Span::secs(5));
+    cluster.metad.set_leader(false);
+    stop(&mut cluster, 1);
+    cluster.start(1);
+    cluster.run(Span::secs(2));
+    assert_eq!(cluster.store(1).uncompared(), []);
+}
+
+#[test]
+fn a_guest_does_not_wait_for_other_chunks_and_nothing_is_copied() {
+    const CHUNKS: u64 = 400;
+    for power_loss in [false, true] {
+        let (mut cluster, branch) = with_volume(CHUNKS.try_into().unwrap());
+        cluster.open(3, 1, "v");
+        (0..CHUNKS).step_by(3).for_each(|chunk| cluster.write(3, 1, chunk << 24, &[1; 4096]));
+        flush(&mut cluster);
+        cluster.run(Span::secs(5));
+        if power_loss {
+            cycle_power(&mut cluster, &[]);
+        } else {
+            cluster.kill(3);
+            cluster.start(3);
+        }
+        cluster.open(3, 2, "v");
+        assert_eq!(cluster.read(3, 2, (CHUNKS - 1) << 24, 4096), [1; 4096]);
+        cluster.write(3, 2, (CHUNKS - 2) << 24, &[2; 4096]);
+        assert_eq!(cluster.store(3).uncompared(), [branch], "the other chunks are still being compared");
+        wait_compared(&mut cluster, &NODES);
+        use volume::Notice::{Dropping, Reconciled};
+        assert_eq!(count_volume_notices(&cluster, |n| matches!(n, Dropping { .. } | Reconciled { .. })), 0);
+    }
+}
+
+/// Polls a verification as blockctl does.
+fn verify(cluster: &mut Cluster, request: u128, repair: bool) -> VerifyStatus {
+    for _ in 0..200 {
+        let request = AdminRequest::VolumeVerify { name: "v".into(), request: RequestId(request), repair };
+        match cluster.metad.admin(request) {
+            AdminResponse::Verification { status: Some(status), .. } if status.finished => return status,
+            _ => cluster.run(Span::millis(50)),
+        }
+    }
+    panic!("the verification did not finish; {}", cluster.diagnostics())
+}
+
+#[test]
+fn verify_names_the_outdated_replicas_and_repairs_them() {
+    for outdated in [&[1][..], &[1, 2]] {
+        // Nothing reveals the loss: the images are clean, and metad does not learn of the mounts after them.
+        let (mut cluster, branch) = with_old_data();
+        cluster.metad.set_leader(false);
+        let mut images = vec![];
+        for &node in outdated {
+            stop(&mut cluster, node);
+            images.push((node, take_image(&mut cluster, node)));
+            cluster.start(node);
+        }
+        cluster.write(3, 1, 0, &[2; 4096]);
+        flush(&mut cluster);
+        images.into_iter().for_each(|(node, image)| restore_image(&mut cluster, node, image));
+        cluster.run(Span::secs(2));
+        cluster.metad.set_leader(true);
+        detach(&mut cluster, branch);
+
+        let drives: Vec<_> = outdated.iter().copied().map(drive_of).collect();
+        assert_eq!(verify(&mut cluster, 1, false).differing_drives(), drives);
+        let errors = checks(&mut cluster, "REPLICA_DIFFERS");
+        assert_eq!(errors.len(), outdated.len());
+        assert!(matches!(&errors[0], (Health::Err, message) if message.contains("n1")), "{errors:?}");
+        assert_eq!(verify(&mut cluster, 2, true).differing_drives(), drives);
+        wait_healthy(&mut cluster, branch);
+        assert_eq!(verify(&mut cluster, 3, false).faulty, []);
+        assert_eq!(checks(&mut cluster, "REPLICA_DIFFERS"), []);
+        cluster.open(1, 2, "v");
+        assert_reads(&mut cluster, 1, 2, [NEW[0], OLD[1], OLD[2]]);
+    }
+}

@@ -1,0 +1,310 @@
+//! Compares the replicas on a drive with their peers after an unclean mount, because the drive may have lost
+//! writes that it had reported as flushed (`docs/internals/consistency.md#lost-flushed-writes`).
+//!
+//! The session serves meanwhile. It compares one chunk after another in the background, and a chunk that a
+//! request waits for at once. In a *round*, every sound replica of the chunk returns a [`Fingerprint`] from
+//! memory. Replicas that differ from the best one are dropped, and an ordinary resync repairs them.
+//!
+//! Invariants:
+//!
+//! - A round begins only when its replicas have acknowledged the same writes.
+//! - A write waits until its chunk has been compared and the outdated replicas have been dropped. Otherwise
+//!   it would give outdated blocks of its extent a new version.
+//! - A drive is sent no durable watermark until its in-sync replicas have been compared, so the stored one
+//!   remains evidence of what the drive has.
+//! - A drive's mark is cleared only when all its replicas are in-sync and compared.
+
+use crate::context::{Context, Phase};
+use crate::event::Notice;
+use crate::index::{DriveIx, OpId, Slot, SlotSet};
+use crate::io::window::WriteWindow;
+use crate::rpc::Purpose;
+use proto::ChunkIndex;
+use proto::message::{Fingerprint, Request};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The number of extents that background rounds may hash per tick: 4 GiB of data. A drive hashes on the
+/// thread that serves its guests.
+const EXTENTS_PER_TICK: u64 = 65_536;
+/// The cost of a round itself, in extents.
+const ROUND_COST: u64 = 256;
+/// The most pending chunks examined at once.
+const SCAN_LIMIT: usize = 256;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct RoundId {
+    pub chunk: ChunkIndex,
+    /// Unique within the session.
+    number: u64,
+}
+
+#[derive(Clone, Debug)]
+struct Round {
+    id: RoundId,
+    queried: SlotSet,
+    fingerprints: BTreeMap<Slot, Fingerprint>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Comparer {
+    /// The chunks that may have an uncompared in-sync replica.
+    pending: BTreeSet<ChunkIndex>,
+    rounds: BTreeMap<ChunkIndex, Round>,
+    last_number: u64,
+    /// The operations whose writes wait for their chunk, in order.
+    paused: BTreeMap<ChunkIndex, Vec<OpId>>,
+    /// Where the round-robin scan of the pending chunks continues.
+    scan_from: ChunkIndex,
+    /// The extents hashed since the last tick.
+    hashed: u64,
+    /// The drives' marks need to be examined once no chunk is pending.
+    marks_due: bool,
+}
+
+impl Comparer {
+    pub fn has_work(&self) -> bool {
+        !self.pending.is_empty() || self.has_paused() || self.marks_due
+    }
+
+    /// Queues the chunks on a drive that has become available, if it is uncompared.
+    pub fn add_drive(&mut self, cx: &Context, drive: DriveIx) {
+        if cx.peers[drive].uncompared {
+            let chunks = cx.members.chunks_on(drive);
+            self.pending.extend(chunks);
+            self.rounds.retain(|chunk, _| !chunks.contains(chunk));
+            self.marks_due = true;
+        }
+    }
+
+    /// Starts the chunk's comparison again after its configuration has changed.
+    pub fn configuration_changed(&mut self, cx: &Context, chunk: ChunkIndex) {
+        self.rounds.remove(&chunk);
+        if cx.members[chunk].members().any(|replica| cx.peers.is_uncompared(replica)) {
+            self.pending.insert(chunk);
+        }
+        // The replica that left may have been the last one that kept its drive marked.
+        self.marks_due |= cx.peers.drives().any(|drive| cx.peers[drive].uncompared);
+    }
+
+    /// Whether a write to the chunk must wait. Nothing waits while a drive is full, because a round may then
+    /// depend on a discard that frees space.
+    pub fn pauses_writes(&self, cx: &Context, window: &WriteWindow, chunk: ChunkIndex) -> bool {
+        self.pending.contains(&chunk) && !cx.is_settled(chunk) && !window.waits_for_space()
+    }
+
+    pub fn pause(&mut self, cx: &mut Context, chunk: ChunkIndex, op: OpId) {
+        self.paused.entry(chunk).or_default().push(op);
+        cx.dirty = true;
+    }
+
+    pub fn has_paused(&self) -> bool {
+        !self.paused.is_empty()
+    }
+
+    /// Takes the operations that need not wait any longer. The caller must send them.
+    pub fn take_resumed(&mut self, cx: &Context, window: &WriteWindow) -> Vec<OpId> {
+        let chunks = self.paused.keys().copied().filter(|&chunk| !self.pauses_writes(cx, window, chunk));
+        let chunks: Vec<ChunkIndex> = chunks.collect();
+        chunks.iter().filter_map(|chunk| self.paused.remove(chunk)).flatten().collect()
+    }
+
+    /// Records a replica's response to a round.
+    pub fn received(&mut self, cx: &mut Context, id: RoundId, slot: Slot, fingerprint: Fingerprint) {
+        if let Some(round) = self.rounds.get_mut(&id.chunk).filter(|round| round.id == id) {
+            round.fingerprints.insert(slot, fingerprint);
+            cx.dirty = true;
+        }
+    }
+
+    /// Gives up a round, because a response will not arrive.
+    pub fn round_failed(&mut self, id: RoundId) {
+        if self.rounds.get(&id.chunk).is_some_and(|round| round.id == id) {
+            self.rounds.remove(&id.chunk);
+        }
+    }
+
+    /// Repeats the request to clear a drive's mark.
+    pub fn mark_failed(&mut self) {
+        self.marks_due = true;
+    }
+
+    /// Ends the complete rounds, and returns the chunks in which a replica has lost flushed writes.
+    pub fn end_rounds(&mut self, cx: &mut Context) -> Vec<ChunkIndex> {
+        let mut outdated = vec![];
+        for (chunk, mut round) in std::mem::take(&mut self.rounds) {
+            // A replica that is being dropped is not waited for.
+            let sound = cx.sound_replicas(chunk);
+            round.fingerprints.retain(|&slot, _| sound.contains(slot));
+            if sound.len() < 2 || !round.queried.is_superset(sound) {
+                continue;
+            }
+            if !sound.iter().all(|slot| round.fingerprints.contains_key(&slot)) {
+                self.rounds.insert(chunk, round);
+                continue;
+            }
+            let extents = round.fingerprints.values().map(|fingerprint| fingerprint.extents).max();
+            self.hashed = self.hashed.saturating_add(extents.unwrap_or(0).saturating_add(ROUND_COST));
+            outdated.extend(judge(cx, chunk, &round.fingerprints).then_some(chunk));
+        }
+        outdated
+    }
+
+    /// Begins rounds for the chunks that writes or the `awaited` requests wait for, and for one more in the
+    /// background. Clears the drives' marks when no chunk is left.
+    pub fn advance(
+        &mut self,
+        cx: &mut Context,
+        window: &WriteWindow,
+        awaited: impl Iterator<Item = ChunkIndex>,
+        tick: bool,
+    ) {
+        if tick {
+            self.hashed = 0;
+        }
+        for chunk in self.paused.keys().copied().chain(awaited).collect::<BTreeSet<_>>() {
+            self.examine(cx, window, chunk);
+        }
+        if cx.phase != Phase::Serving {
+            return;
+        }
+        for _ in 0..SCAN_LIMIT.min(self.pending.len()) {
+            let next = self.pending.range(self.scan_from..).next().or(self.pending.first()).copied();
+            let may_begin = self.rounds.is_empty() && self.hashed < EXTENTS_PER_TICK;
+            let Some(chunk) = next.filter(|_| may_begin) else { break };
+            self.examine(cx, window, chunk);
+            // The scan returns to a chunk after its round, to remove it.
+            self.scan_from = ChunkIndex(chunk.0 + u32::from(self.rounds.is_empty()));
+        }
+        if self.pending.is_empty() && std::mem::take(&mut self.marks_due) {
+            clear_marks(cx);
+        }
+    }
+
+    /// Begins a round for a pending chunk if that is possible, or removes the chunk if it needs none.
+    fn examine(&mut self, cx: &mut Context, window: &WriteWindow, chunk: ChunkIndex) {
+        if !self.pending.contains(&chunk) || self.rounds.contains_key(&chunk) {
+            return;
+        }
+        let members = &cx.members[chunk];
+        let uncompared = members.select(members.in_sync, |replica| cx.peers.is_uncompared(replica));
+        if uncompared.is_empty() || members.in_sync.len() == 1 {
+            // The last replica of several stays uncompared, so that the health warning stays too.
+            for slot in uncompared.iter().filter(|_| cx.attached.copies == 1).collect::<Vec<_>>() {
+                cx.members.mark_compared(&cx.peers, chunk, slot);
+            }
+            self.pending.remove(&chunk);
+            self.marks_due = true;
+            return;
+        }
+        let queried = cx.sound_replicas(chunk);
+        let ready = cx.awaits_comparison(chunk)
+            && members.replicas(queried).all(|replica| cx.peers.is_reachable(replica.drive))
+            && window.live(chunk).all(|(_, write)| write.acked.is_superset(queried & write.sent));
+        if !ready {
+            return;
+        }
+        self.last_number += 1;
+        let id = RoundId { chunk, number: self.last_number };
+        self.rounds.insert(chunk, Round { id, queried, fingerprints: BTreeMap::new() });
+        let views = &cx.attached.views;
+        let request = Request::Fingerprint {
+            views: views.retained.below(cx.generation),
+            include_head: views.has_volume,
+            first_unsealed: views.first_unsealed(),
+        };
+        for slot in queried.iter() {
+            cx.call_replica(chunk, slot, Purpose::Compare(id, slot), request.clone());
+        }
+    }
+}
+
+/// Marks each replica as compared or as outdated. Returns true if any is outdated.
+fn judge(cx: &mut Context, chunk: ChunkIndex, fingerprints: &BTreeMap<Slot, Fingerprint>) -> bool {
+    let is_compared = |slot: Slot| !cx.peers.is_uncompared(&cx.members[chunk][slot]);
+    let any_compared = fingerprints.keys().any(|&slot| is_compared(slot));
+    let candidates = fingerprints.iter().filter(|&(&slot, _)| is_compared(slot) || !any_compared);
+    let best = best_hash(&candidates.map(|(_, fingerprint)| *fingerprint).collect::<Vec<_>>());
+    let mut any_outdated = false;
+    for (&slot, fingerprint) in fingerprints {
+        if Some(fingerprint.hash) == best {
+            cx.members.mark_compared(&cx.peers, chunk, slot);
+        } else {
+            mark_outdated(cx, chunk, slot);
+            any_outdated = true;
+        }
+    }
+    any_outdated
+}
+
+/// Chooses the contents that win.
+///
+/// A drive that loses flushed writes normally loses its newest ones. Replicas that know of nothing as new as
+/// another one's flushed version are therefore behind, however many they are. Numbers decide only if the
+/// versions do not, as when a drive has lost a page of its table.
+fn best_hash(candidates: &[Fingerprint]) -> Option<u64> {
+    let flushed = candidates.iter().map(|candidate| candidate.flushed).max()?;
+    let rank = |candidate: &&Fingerprint| {
+        let agreeing = || candidates.iter().filter(|other| other.hash == candidate.hash);
+        let is_current = agreeing().any(|other| other.newest >= flushed);
+        (is_current, agreeing().count(), candidate.flushed, candidate.newest)
+    };
+    candidates.iter().max_by_key(rank).map(|candidate| candidate.hash)
+}
+
+/// Stops reading from a replica that differs from a newer one, and has the failure detector drop it.
+pub(crate) fn mark_outdated(cx: &mut Context, chunk: ChunkIndex, slot: Slot) {
+    if cx.members.mark_lost_durable(chunk, slot) {
+        cx.notice(Notice::Outdated { chunk, drive: cx.members[chunk][slot].location.drive });
+    }
+    cx.dirty = true;
+}
+
+/// Resumes sending the durable watermark, and clears the marks of the drives whose replicas are all compared.
+/// A stale replica keeps its drive marked, because it still serves snapshots.
+fn clear_marks(cx: &mut Context) {
+    for drive in cx.peers.drives() {
+        cx.peers.release_watermark(drive);
+        let chunks = cx.members.chunks_on(drive);
+        let is_compared = |&chunk: &ChunkIndex| {
+            cx.members[chunk].in_sync_on(drive).is_some_and(|replica| !cx.peers.is_uncompared(replica))
+        };
+        let due = cx.peers[drive].uncompared && !chunks.is_empty() && chunks.iter().all(is_compared);
+        let sent = || cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::MarkCompared));
+        if due && cx.peers.is_reachable(drive) && !sent() {
+            cx.call_drive(drive, Purpose::MarkCompared, Request::MarkCompared);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::{Epoch, Version};
+
+    /// Each candidate is a hash, the flushed sequence number and the newest one.
+    fn best(candidates: &[(u64, u64, u64)]) -> Option<u64> {
+        let version = |seq| Version::new(Epoch(1), seq);
+        let fingerprint = |&(hash, flushed, newest): &(u64, u64, u64)| Fingerprint {
+            hash,
+            extents: 1,
+            flushed: version(flushed),
+            newest: version(newest),
+        };
+        best_hash(&candidates.iter().map(fingerprint).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn the_newest_flushed_version_beats_the_majority() {
+        assert_eq!(best(&[(1, 3, 4), (2, 9, 9), (1, 3, 4)]), Some(2));
+    }
+
+    #[test]
+    fn a_drive_with_a_gap_does_not_win_by_a_later_watermark_or_an_unflushed_write() {
+        assert_eq!(best(&[(1, 7, 9), (2, 9, 12), (1, 7, 9)]), Some(1));
+    }
+
+    #[test]
+    fn the_later_watermark_decides_between_two_replicas() {
+        assert_eq!(best(&[(1, 9, 9), (2, 7, 12)]), Some(1));
+    }
+}
