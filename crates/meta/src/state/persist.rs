@@ -317,7 +317,7 @@ impl MetaState {
 }
 
 /// The version byte that starts every row. Chunk pages have their own.
-const ROW_FORMAT: u8 = 8;
+const ROW_FORMAT: u8 = 9;
 
 fn encode<T: Serialize>(value: &T) -> Arc<[u8]> {
     postcard::to_extend(value, vec![ROW_FORMAT]).expect("writing to a vector does not fail").into()

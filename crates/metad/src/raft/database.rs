@@ -36,7 +36,7 @@ const MEMBERSHIP: &str = "membership";
 const FORMAT_KEY: &str = "format";
 
 /// Format version of the tables, keys and rows. A database without a stored version has format 1.
-pub(crate) const FORMAT: u32 = 5;
+pub(crate) const FORMAT: u32 = 6;
 
 /// How long to wait for the previous owner to close the file.
 const OPEN_WAIT: Duration = Duration::from_secs(10);

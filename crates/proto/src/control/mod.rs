@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 
 /// The version of the control-plane messages, whose encoding is not self-describing. blockd sends it when it
 /// registers, and metad refuses any other version.
-pub const CONTROL_VERSION: u32 = 12;
+pub const CONTROL_VERSION: u32 = 13;
 
 /// The purpose of a session.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]

@@ -25,9 +25,9 @@ pub const MAGIC: [u8; 4] = *b"blkD";
 ///
 /// The encoder writes this version into every frame, whereas the receiver demands the negotiated one. The two
 /// agree only as long as [`PROTOCOL_VERSION_MIN`] equals this constant.
-pub const PROTOCOL_VERSION: u16 = 8;
+pub const PROTOCOL_VERSION: u16 = 9;
 /// The oldest protocol version that this build supports. No release used an older one.
-pub const PROTOCOL_VERSION_MIN: u16 = 8;
+pub const PROTOCOL_VERSION_MIN: u16 = 9;
 
 /// The reason why a received frame is invalid. The receiver closes that connection, and other connections are
 /// unaffected.
