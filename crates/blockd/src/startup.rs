@@ -93,11 +93,8 @@ pub fn run<C: StateMachine>(
     });
     // Sending cannot fail in practice, because the control thread runs until the process exits.
     let mut shard = Shard::new(machine, ring, (mailbox, wake), move |message| drop(to_control.send(message)));
-    let name = if member.registration.name.is_empty() {
-        identity.node.to_string()
-    } else {
-        member.registration.name.clone()
-    };
+    let name = Some(member.registration.name.clone()).filter(|name| !name.is_empty());
+    let name = name.unwrap_or_else(|| identity.node.to_string());
     shard.configure_exports(&name, Limits { connections: config.nbd_clients, ..Limits::default() });
     shard.configure_drives(config.device_settings());
     shard.restore_clients(state.clients()?);
@@ -126,18 +123,27 @@ pub fn run<C: StateMachine>(
     start_control(runtime, setup, to_shard)?;
     daemon::notify_ready();
     let outcome = shard.run().context("the event loop failed")?;
-    // The control thread may not have recorded the latest drive failures, and the process does not wait for
-    // it.
-    for drive in shard.failed_drives() {
+    clean_up(config, &state, shard.failed_drives())?;
+    if outcome == StopOutcome::Clean {
+        member.report_stopped(&control);
+    }
+    Ok(outcome)
+}
+
+/// Records the failed drives and removes the socket files. The control thread may not have recorded the latest
+/// failures, and the process does not wait for it.
+fn clean_up(
+    config: &Config,
+    state: &StateDir,
+    failed: impl IntoIterator<Item = DriveId>,
+) -> anyhow::Result<()> {
+    for drive in failed {
         state.set_failed(&drive.to_string())?;
     }
     for socket in [&config.nbd_socket, &config.admin_socket] {
         let _ = std::fs::remove_file(socket);
     }
-    if outcome == StopOutcome::Clean {
-        member.report_stopped(&control);
-    }
-    Ok(outcome)
+    Ok(())
 }
 
 fn start_control(

@@ -217,6 +217,7 @@ impl Scenario {
         scenario
     }
 
+    #[expect(clippy::too_many_lines, reason = "one line per parameter, in the order of the draws")]
     fn draw_with_unlimited_network(seed: u64, nodes: Option<usize>, focus: Focus) -> Scenario {
         let mut rng = Rng::new(seed);
         let nodes = nodes.unwrap_or_else(|| rng.pick(&[3, 3, 3, 4, 4, 5, 7]));

@@ -21,7 +21,7 @@ use proto::control::{
     MetaRefusal, MetaRequest, MetaResponse, StoredReplica, VolumeRef, VolumeSummary, WatchUpdate,
 };
 use proto::limits::CHUNK_SHIFT_DEFAULT;
-use proto::{BranchId, DriveId, Generation, Geometry, NodeId, RequestId, VolumeId};
+use proto::{BranchId, DriveId, Generation, Geometry, NodeId, VolumeId};
 
 impl Service {
     pub(crate) fn node_request(
@@ -75,6 +75,7 @@ impl Service {
         }
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm per request")]
     fn dispatch_node_request(&mut self, state: &MetaState, from: NodeId, token: Token, request: MetaRequest) {
         match request {
             MetaRequest::Heartbeat { .. } => {
@@ -256,6 +257,7 @@ impl Service {
     }
 
     /// Answers a read, or translates the request into a command.
+    #[expect(clippy::too_many_lines, reason = "one arm per request")]
     fn admin_decision(&mut self, state: &MetaState, request: AdminRequest) -> Result<Decided, AdminRefusal> {
         let command = |op| Ok(Decided::Command(op));
         match request {

@@ -147,7 +147,11 @@ impl Members {
         let peers = self.peers(&metrics);
         let (mut checks, survives) = quorum::assess(voter_sets(&metrics), &peers, wall_ms);
         for id in peers.keys() {
-            let space = if *id == self.id { self.transport.state_dirs.own() } else { self.transport.state_dirs.of_peer(*id) };
+            let space = if *id == self.id {
+                self.transport.state_dirs.own()
+            } else {
+                self.transport.state_dirs.of_peer(*id)
+            };
             let check =
                 space.and_then(|space| meta::view::HealthCheck::of_state_dir(&format!("metad {id}"), space));
             checks.extend(check.map(convert::check));

@@ -138,7 +138,7 @@ impl RaftService for RaftRpc {
         self.check(call.envelope.as_ref()).await?;
         let from = call.envelope.map_or(0, |envelope| envelope.from);
         let payload = self.elections.on_probe(from, &call.payload).await?;
-        Ok(Response::new(RaftResponse { payload }))
+        Ok(Response::new(RaftResponse { payload, ..RaftResponse::default() }))
     }
 
     async fn readdress(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {

@@ -63,9 +63,7 @@ impl World {
         self.check_data_zone()?;
         if existed {
             let branch = self.store.branch(BRANCH).ok_or("the branch was lost")?;
-            if !branch.uncompared {
-                return Err("the branch is not marked as uncompared after a crash".into());
-            }
+            branch.uncompared.then_some(()).ok_or("the branch is not marked as uncompared after a crash")?;
             if self.session.fenced && branch.epoch < self.session.epoch {
                 return Err(format!("stored epoch {} below {}", branch.epoch, self.session.epoch));
             }

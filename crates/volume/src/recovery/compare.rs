@@ -189,7 +189,7 @@ impl Comparer {
         let uncompared = members.select(members.in_sync, |replica| cx.peers.is_uncompared(replica));
         if uncompared.is_empty() || members.in_sync.len() == 1 {
             // The last replica of several stays uncompared, so that the health warning stays too.
-            for slot in uncompared.iter().filter(|_| cx.attached.copies == 1).collect::<Vec<_>>() {
+            for slot in uncompared.iter().filter(|_| cx.attached.settings.copies == 1).collect::<Vec<_>>() {
                 cx.members.mark_compared(&cx.peers, chunk, slot);
             }
             self.pending.remove(&chunk);

@@ -13,8 +13,8 @@ use meta::{
 use proto::control::health::{FileSystemSpace, Stall};
 use proto::control::{
     Attached, ChangeCause, ChunkChange, DriveStatus, JobAssignment, JobBlocker, JobStatus, JobWork,
-    LARGEST_REPLICAS_MAX, MetaRefusal, MetaRequest, MetaResponse, ReplicaSize, SessionKind, SessionSettings, SessionState,
-    SessionStatus, VolumeRef, WatchUpdate,
+    LARGEST_REPLICAS_MAX, MetaRefusal, MetaRequest, MetaResponse, ReplicaSize, SessionKind, SessionSettings,
+    SessionState, SessionStatus, VolumeRef, WatchUpdate,
 };
 use proto::space::MeasureRequest;
 use proto::{

@@ -189,8 +189,15 @@ fn leader_refuses_while_an_in_sync_replica_may_be_reachable() {
     assert!(fleet.show("v").faults.iter().any(|fault| fault.action.contains("accept-stale v")));
 
     let (node, process, drives) = (NodeId(3), ProcessNumber(1), vec![]);
-    let heartbeat =
-        MetaRequest::Heartbeat { node, process, drives, reachable: vec![NodeId(2)], sessions: vec![] };
+    let heartbeat = MetaRequest::Heartbeat {
+        node,
+        process,
+        drives,
+        reachable: vec![NodeId(2)],
+        sessions: vec![],
+        stalls: vec![],
+        state_dir: None,
+    };
     fleet.send(node, Purpose::Other, heartbeat);
     assert_eq!(code(&mut fleet), Some(1261), "node 3 reaches node 2 over the data network");
     fleet.run(Span::secs(1));

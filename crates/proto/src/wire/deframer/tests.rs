@@ -266,6 +266,7 @@ fn usage() -> impl Strategy<Value = Usage> {
         },
     )
 }
+#[expect(clippy::too_many_lines, reason = "one strategy per reply")]
 fn reply_of() -> impl Strategy<Value = Reply> {
     let (n, d) = (any::<u64>(), any::<u64>().prop_map(DriveId));
     let entry = (0..1u32 << 16, version(), n).prop_map(|(extent, version, hash)| ManifestEntry {

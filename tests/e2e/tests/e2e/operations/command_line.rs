@@ -80,6 +80,7 @@ fn a_node_is_shown_only_under_its_name() -> Result<()> {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "most of it is lists of commands")]
 fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
     let cluster = Host::shared()?.cluster(3).start()?;
     cluster.create_volume("v", "1MiB")?;
