@@ -243,10 +243,11 @@ pub(crate) fn fence_refused(cx: &mut Context, drive: DriveIx, refusal: Refusal) 
     cx.peers.back_off(drive, cx.now + REFUSED_RETRY);
 }
 
-/// Marks the drive's matching in-sync replicas as deficient.
+/// Marks the drive's matching in-sync replicas as lost. Their creation was flushed, so the drive has lost
+/// durable data, and waiting for it would not help the other replicas out of their doubt.
 fn mark_missing(cx: &mut Context, drive: DriveIx, is_missing: impl Fn(ChunkIndex, &Replica) -> bool) {
     let missing = cx.members.in_sync_on(drive).filter(|(chunk, replica)| is_missing(*chunk, replica));
     for (chunk, slot) in missing.map(|(chunk, replica)| (chunk, replica.slot)).collect::<Vec<_>>() {
-        cx.mark_deficient(chunk, slot);
+        cx.dirty |= cx.members.mark_lost_durable(chunk, slot);
     }
 }
