@@ -483,6 +483,12 @@ impl Requests {
                 return true;
             }
             let result = match kind {
+                // The chunk has lost replicas meanwhile, so the write must now wait or fail like any other.
+                OpKind::AlreadyZero(_) if cx.is_below_minimum(piece.chunk) => {
+                    *kind = OpKind::Zero;
+                    self.stall(id);
+                    return false;
+                }
                 OpKind::AlreadyZero(seq) => Ok(Output::Written(*seq)),
                 OpKind::Map(runs) => Ok(Output::Map(std::mem::take(runs))),
                 OpKind::Read(parts) if parts.iter().any(Part::is_bad) => Err(GuestError::Io),

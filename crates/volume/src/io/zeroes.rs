@@ -48,6 +48,7 @@ pub(crate) fn zeroes_take_space(cx: &Context) -> bool {
 pub(crate) fn checks_status(cx: &Context, window: &WriteWindow, op: &Op) -> bool {
     op.request().is_some()
         && zeroes_take_space(cx)
+        && !cx.is_below_minimum(op.piece.chunk)
         && !window.live(op.piece.chunk).any(|(_, write)| write.record.range.overlaps(op.piece.range))
 }
 
