@@ -97,6 +97,8 @@ fn serve(mut stream: UnixStream, shared: &Shared) -> io::Result<()> {
             requests += pending.len() as u64;
             while let Some((id, op)) = pending.pop_front() {
                 complete(shared, &mut server, id, op);
+                // A block status request can take several lookups.
+                shared.owner().serve(&mut server, Some(&mut pending));
             }
             server.write_output(&mut output);
             let limit = shared.faults.drop_after.load(Ordering::Relaxed);
