@@ -41,6 +41,7 @@ impl Service {
         let running = |seen: Option<Time>| seen.is_some_and(|at| at >= arrival.at + DISCONNECT_NOTICE_DELAY);
         let may_be_stopping = match &arrival.request {
             AdminRequest::VolumeDelete { name, force: None, .. }
+            | AdminRequest::VolumeRename { name, .. }
             | AdminRequest::VolumeResize { name, shrink: Some(_), .. }
             | AdminRequest::VolumeRollback { name: SnapshotName { volume: name, .. }, .. } => {
                 state.volume_named(name).is_some_and(|(_, volume)| {

@@ -331,13 +331,14 @@ impl Fleet {
     }
 
     /// Submits an admin request as part of the dry run `run`, and returns the response. Panics if the
-    /// response is not immediate or the state changes.
+    /// state changes.
     pub fn dry_run(&mut self, run: u128, request: AdminRequest) -> Result<AdminResponse, AdminRefusal> {
         let (token, before) = (self.next_token(), self.state.clone());
         let id = Some(RequestId(token.0.into()));
         self.event(ServiceEvent::DryRun { token, run: RequestId(run), id, request });
+        let response = self.response(token, 5);
         assert!(self.state == before, "a dry run changes nothing");
-        self.admin_responses.remove(&token).expect("answered at once").expect("this is the leader")
+        response
     }
 
     /// Runs until the request with this token has a response, and returns it.

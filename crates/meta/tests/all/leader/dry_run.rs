@@ -23,7 +23,8 @@ fn a_dry_run_is_refused_like_the_real_request() {
     ];
     for (run, request) in (1..).zip(requests) {
         let refusal = fleet.dry_run(run, request.clone()).unwrap_err();
-        assert_eq!(fleet.admin(request), Err(refusal));
+        let token = fleet.submit(run << 64, request);
+        assert_eq!(fleet.response(token, 5), Err(refusal));
     }
     assert_eq!(fleet.dry_run(100, create_request("w", MIB, None, 3)), PASSED);
     assert_eq!(fleet.dry_run(101, create_request("w", MIB, None, 3)), PASSED);

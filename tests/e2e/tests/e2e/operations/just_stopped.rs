@@ -13,18 +13,17 @@ fn commands_wait_for_a_guest_a_drive_and_a_node_that_have_just_stopped() -> Resu
     cluster.create_volume("v", "16MiB")?;
     cluster.ctl("snapshot create v@s")?;
     let write = |node| qemu::io(&cluster.uri(node, "v"), &["write 0 4k"]);
-    for command in [
-        "volume resize v --size 8MiB --force --wait",
-        "volume rollback v@s",
-        "volume delete v --with-snapshots",
-    ] {
+    for command in ["volume resize v --size 8MiB --force --wait", "volume rollback v@s", "volume rename v w"]
+    {
         write("n1")?;
         write("n2")?;
         cluster.ctl(&format!("{command} --yes"))?;
     }
+    qemu::io(&cluster.uri("n1", "w"), &["write 0 4k"])?;
+    cluster.ctl("volume delete w --with-snapshots --yes")?;
 
     let drive = cluster.drive_path("n4");
-    cluster.command("drive drain --wait").arg(&drive).run()?;
+    cluster.command("drive drain").arg(&drive).arg("--wait").run()?;
     cluster.command("drive remove --yes").arg(&drive).run()?;
     cluster.command("drive add --node n4 --force reuse --yes").arg(&drive).run()?;
     cluster.signal("n4", "TERM")?;
