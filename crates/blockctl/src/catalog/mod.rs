@@ -91,6 +91,7 @@ mod tests {
                 "METAD_",
                 "NODE_",
                 "POLICY_",
+                "REPLICA_",
                 "SNAPSHOT_",
                 "STATE_DIR_",
                 "VOLUME_",

@@ -119,7 +119,7 @@ fn log_file_is_rotated_at_its_size_limit() {
 fn version_lists_formats_and_errors_have_no_backtrace() {
     let output = Command::new(METAD).arg("--version").output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    for word in ["database format: 5", "commands: 1..=", "protocol: "] {
+    for word in ["database format: 6", "commands: 1..=", "protocol: "] {
         assert!(text.contains(word), "{text}");
     }
     let dir = tempfile::tempdir().unwrap();

@@ -135,7 +135,8 @@ fn client_does_not_resume_after_its_unflushed_writes_were_lost() {
 #[test]
 fn client_follows_a_volume_that_was_renamed_meanwhile() {
     let (mut cluster, branch) = with_written_block();
-    restart(&mut cluster);
+    stop(&mut cluster);
+    cluster.start(1);
     cluster.metad.rename(branch, "v", "w");
     cluster.metad.create("v", 16 << 20, &[2, 3, 1]);
     assert!(resume(&mut cluster, 1, 2));

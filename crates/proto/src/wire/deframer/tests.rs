@@ -619,7 +619,7 @@ fn header_offsets_match_the_specification() {
         offsets,
         [
             (8, 17),
-            (10, 8),
+            (10, 9),
             (24, 2),
             (25, 1),
             (32, 0x11),

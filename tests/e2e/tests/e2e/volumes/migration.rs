@@ -51,10 +51,11 @@ fn session_follows_the_writer_while_two_qemus_have_the_volume_open() -> Result<(
 
     // A forced migration takes the volume from a guest that hangs, and fences that guest.
     cluster.ctl("volume migrate v --to n3 --force test")?;
-    qemu::io(&cluster.uri("n3", "v"), &["read -P 6 20k 4k", "write -P 7 24k 4k"])?;
+    let mut successor = StorageDaemon::start(&cluster, "n3", "v")?;
+    successor.io(&["read -P 6 20k 4k", "write -P 7 24k 4k"])?;
     assert_eq!(session_node(&cluster)?, "n3");
     assert!(target.io(&["write -P 8 24k 4k"]).is_err(), "the fenced guest can still write");
-    drop(target);
+    drop((target, successor));
     cluster.destroy()
 }
 
