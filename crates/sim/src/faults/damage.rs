@@ -49,6 +49,9 @@ impl DamageTracker {
     pub fn loss_permitted(&self, branch: BranchId, chunk: ChunkIndex) -> bool {
         self.permitted.contains(&(branch, chunk))
     }
+    pub fn any_loss_permitted(&self, branch: BranchId) -> bool {
+        self.permitted.iter().any(|(permitted, _)| *permitted == branch)
+    }
     pub fn is_damaged(&self, branch: BranchId, chunk: ChunkIndex, drive: DriveId) -> bool {
         self.damaged.get(&(branch, chunk)).is_some_and(|l| l.contains(&drive))
     }

@@ -243,6 +243,12 @@ impl World {
         self.export_sized((host, run_id, export), geometry);
         let epoch = self.branch_of(v).and_then(|b| self.session_epoch(host, b));
         let standby = self.volumes[v].client(host, run_id, export).is_some_and(|c| c.standby);
+        // A target that starts a session of its own after a loss is a new guest to blockd, which is a known limit.
+        // The guest does not migrate to it.
+        if standby && epoch.is_some() && self.branch_of(v).is_some_and(|b| self.damage.any_loss_permitted(b))
+        {
+            return;
+        }
         let Some(epoch) = epoch.filter(|_| !standby) else {
             return self.volumes[v].opened_standby((host, run_id, export), self.now);
         };
