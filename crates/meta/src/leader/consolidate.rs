@@ -1,6 +1,6 @@
 //! Starts consolidations (`state/apply/jobs/consolidate.rs`), and limits the resources that they use.
 //!
-//! Nobody asked for these jobs, so they must not get in the way. Only a few work at a time, and together they
+//! These jobs start automatically, so they must not get in the way. Only a few work at a time, and together they
 //! take at most half of a drive's remaining capacity. A job that has to wait is *parked*: it counts towards
 //! neither limit, and gives up its maintenance session.
 

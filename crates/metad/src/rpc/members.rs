@@ -174,11 +174,11 @@ impl Members {
                 metrics.replication.as_ref().and_then(|r| r.get(id)).map(|l| l.map_or(0, |l| l.index));
             let lag = matched.map_or(0, |l| last.saturating_sub(l));
             // A new leader must not count on a peer, least of all its predecessor, before the peer has responded.
-            let unheard = metrics.replication.as_ref().is_some_and(|r| r.get(id) == Some(&None));
+            let never_responded = metrics.replication.as_ref().is_some_and(|r| r.get(id) == Some(&None));
             let unresponsive = unresponsive
                 .get(id)
                 .copied()
-                .or(unheard.then_some(Duration::ZERO))
+                .or(never_responded.then_some(Duration::ZERO))
                 .filter(|_| *id != self.id);
             (*id, Peer { id: *id, address: node.addr.clone(), lag, unresponsive })
         };

@@ -20,7 +20,7 @@ fn stopping_the_leader_or_a_node_reports_no_missed_heartbeats() -> Result<()> {
     eventually(60, || {
         let status = cluster.json("cluster status")?;
         ensure!(status.uint("metad/leader")? != leader, "metad {leader} still leads");
-        assert_ne!(status["health"], "HEALTH_OK", "the new leader has not heard from the old one");
+        assert_ne!(status["health"], "HEALTH_OK", "the new leader has had no response from the old one");
         ensure!(status.strings("checks", "code")? == ["METAD_DOWN"], "{status}");
         Ok(())
     })?;
