@@ -488,13 +488,17 @@ impl World {
         for v in 0..self.volumes.len() {
             let Some(branch) = self.branch_of(v) else { continue };
             for (chunk, c) in self.metad.configurations(branch) {
-                let old = self.metad.seen.get(&(branch, chunk));
+                let old = self.metad.seen.get(&(branch, chunk)).cloned();
+                let old = old.as_ref();
                 if old.is_some_and(|o| o.number == c.number) {
                     continue;
                 }
                 // Adopting a volume after a restore promotes no replica, and must not drop the last undamaged
                 // one. Configuration 0 is exempt because its replicas do not exist yet.
                 let adopted = old.filter(|o| c.number.0 >= o.number.0 + meta::recovery::CONFIG_NUMBER_GAP);
+                if let Some(old) = adopted {
+                    self.mark_overtaken_members(v, branch, chunk, old);
+                }
                 if let Some(old) = adopted.filter(|o| o.number.0 > 0)
                     && !self.damage.all_damaged((branch, chunk), old)
                     && self.damage.all_damaged((branch, chunk), &c)

@@ -11,7 +11,7 @@ use crate::faults::FaultStep;
 use crate::world::World;
 use meta::recovery::CONFIG_NUMBER_GAP;
 use meta::{AdminRequest, MetaState};
-use proto::{BranchId, ConfigNumber, DriveId, Member, Span};
+use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Member, Span};
 
 fn volumes(state: &MetaState) -> Vec<(String, BranchId)> {
     state.volumes().values().map(|v| (v.name.clone(), v.branch)).collect()
@@ -95,6 +95,30 @@ impl World {
                 }
                 self.permit_loss_if_all_damaged(volume, branch, chunk, &config);
             }
+        }
+    }
+
+    /// Marks the members that became outdated only after the loss, because the newest configuration was still on
+    /// its way to another member.
+    pub fn mark_overtaken_members(
+        &mut self,
+        volume: usize,
+        branch: BranchId,
+        chunk: ChunkIndex,
+        config: &Configuration,
+    ) {
+        let stored = |m: &Member| {
+            let (_, number) =
+                self.store(index_of(m.location.node), m.location.drive)?.replica(branch, chunk)?;
+            Some((m.location.drive, number.0.max(1)))
+        };
+        let stored: Vec<_> = config.in_sync().filter_map(stored).collect();
+        // A member whose process is down may hold the newest configuration.
+        let all_run = stored.len() == config.in_sync_count();
+        let newest = stored.iter().map(|(_, n)| *n).max().filter(|_| all_run).unwrap_or(config.number.0);
+        for (drive, _) in stored.into_iter().filter(|(_, number)| *number < newest) {
+            self.damage.mark_damaged((branch, chunk), drive);
+            self.permit_loss_if_all_damaged(volume, branch, chunk, config);
         }
     }
 
