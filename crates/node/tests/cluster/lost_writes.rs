@@ -188,6 +188,22 @@ fn a_snapshot_is_compared_even_if_the_heads_agree() {
 }
 
 #[test]
+fn a_snapshot_reader_waits_for_the_comparison_and_avoids_the_losers() {
+    let (mut cluster, branch) = with_old_data();
+    ignore_flushes(&mut cluster, &[1, 2]);
+    cluster.write(3, 1, 0, &[2; 4096]);
+    take_snapshot(&mut cluster, branch, "s");
+    detach(&mut cluster, branch);
+    cluster.run(Span::secs(5));
+    cycle_power(&mut cluster, &[1, 2]);
+    cluster.open(1, 2, "v@s");
+    for _ in 0..300 {
+        assert_eq!(cluster.read(1, 2, 0, 4096)[0], 2);
+        cluster.run(Span::millis(10));
+    }
+}
+
+#[test]
 fn a_lost_retention_list_is_sent_again() {
     let (mut cluster, branch) = with_old_data();
     ignore_flushes(&mut cluster, &[1]);
@@ -322,6 +338,8 @@ fn a_snapshot_is_read_from_an_uncompared_replica_only_as_a_last_choice() {
     assert_reads(&mut cluster, 3, 2, OLD);
     assert_eq!(cluster.node(1).drive_views()[0].corruption.found_blocks, 0);
     restart(&mut cluster, 2);
+    // The first read waits in case a comparison is coming.
+    cluster.execute(3, 2, GuestOp::Read { offset: 0, len: 4096 }, Span::secs(12)).unwrap();
     assert_reads(&mut cluster, 3, 2, OLD);
     assert_eq!(cluster.node(1).drive_views()[0].corruption.found_blocks, 1);
 }

@@ -10,6 +10,7 @@
 //!
 //! Invariant: a block that no replica could be queried for is never taken for zeroes. Its lookup waits.
 
+use super::uncompared::UncomparedChoice;
 use crate::index::{Arena, LookupId, SearchId};
 use crate::io::reads::{Part, ReadData, covers, to_parts};
 use crate::io::split::ChunkRange;
@@ -177,6 +178,7 @@ pub(crate) struct Chain {
     output: VecDeque<Output>,
     /// When metad reported that the view no longer exists.
     deleted: Option<Time>,
+    uncompared: UncomparedChoice,
     /// A seeded bug: read the head of each level.
     read_heads: bool,
 }
@@ -203,6 +205,7 @@ impl Chain {
             next_token: 0,
             output: VecDeque::new(),
             deleted: None,
+            uncompared: UncomparedChoice::default(),
             read_heads: false,
         };
         chain.connected.insert(local_node);
@@ -462,8 +465,11 @@ impl Chain {
             .min_by_key(|member| (member.location.node != self.local_node, !member.in_sync()))
             .map(|member| member.location);
         segment.uncompared.retain(|location| self.connected.contains(&location.node));
-        let accept_uncompared = next.is_none() && !segment.uncompared.is_empty();
-        let next = if accept_uncompared { Some(segment.uncompared.remove(0)) } else { next };
+        let last_choice = match next {
+            Some(_) => None,
+            None => self.uncompared.choose(self.now, configuration, &mut segment.uncompared),
+        };
+        let (next, accept_uncompared) = (next.or(last_choice), last_choice.is_some());
         let (number, range) = (configuration.number, segment.range);
         if let Some(location) = next {
             let level = &self.levels[segment.level].level;
@@ -513,7 +519,7 @@ impl Chain {
         }
         // Start another round later, with refreshed locations.
         self.refresh_locations(segment.level, chunk);
-        (segment.tried, segment.unknown, segment.bad) = (vec![], 0, 0);
+        (segment.tried, segment.uncompared, segment.unknown, segment.bad) = (vec![], vec![], 0, 0);
         self.waiting.push((self.now + ROUND_INTERVAL, segment));
     }
 

@@ -9,3 +9,4 @@ pub(crate) mod chain;
 pub(crate) mod parents;
 pub(crate) mod presence;
 pub(crate) mod snapshot_reader;
+mod uncompared;

@@ -1,0 +1,44 @@
+//! Chooses among replicas that have not been compared since an unclean mount, when no other one can be read.
+//!
+//! A reader without a session cannot find out which of them has lost flushed writes. metad starts a session that
+//! compares them, so the reader waits for that. The wait is limited, because an absent peer or a metad without a
+//! quorum can prevent the comparison.
+
+use proto::{Configuration, ReplicaLocation, Span, Time};
+
+/// How long reads wait for the comparison. It is well below the 30 s after which Linux guests reset a disk.
+const COMPARISON_TIMEOUT: Span = Span::secs(10);
+/// A reader waits again if it has had no such choice to make for this long.
+const FORGET_AFTER: Span = Span::secs(600);
+
+/// The wait that all reads of one reader share, so that they do not each wait for the whole timeout.
+#[derive(Clone, Debug, Default)]
+pub(super) struct UncomparedChoice {
+    /// When a read first and last found several in-sync candidates.
+    ambiguous: Option<(Time, Time)>,
+}
+
+impl UncomparedChoice {
+    /// Takes the replica to read from out of `candidates`. Returns `None` if there is none, or if the read must wait.
+    pub fn choose(
+        &mut self,
+        now: Time,
+        configuration: &Configuration,
+        candidates: &mut Vec<ReplicaLocation>,
+    ) -> Option<ReplicaLocation> {
+        let is_in_sync =
+            |location: &ReplicaLocation| configuration.in_sync().any(|member| member.location == *location);
+        if candidates.iter().filter(|location| is_in_sync(location)).count() > 1 {
+            // After a long gap, the replicas are probably uncompared because of another crash.
+            let ongoing = self.ambiguous.filter(|(_, last)| now.since(*last) < FORGET_AFTER);
+            let first = ongoing.map_or(now, |(first, _)| first);
+            self.ambiguous = Some((first, now));
+            if now.since(first) < COMPARISON_TIMEOUT {
+                return None;
+            }
+        }
+        // A stale replica may be stale precisely because it lost the comparison.
+        let position = candidates.iter().position(is_in_sync).unwrap_or(0);
+        (!candidates.is_empty()).then(|| candidates.remove(position))
+    }
+}
