@@ -501,7 +501,9 @@ impl AdminRefusal {
             AdminRefusal::Attached { name, node_name, .. } => {
                 format!("detach it on node {node_name}, or: blockctl volume delete {name} --force=REASON")
             }
-            AdminRefusal::InUse { node_name, .. } => format!("detach it on node {node_name}"),
+            AdminRefusal::InUse { node_name, .. } => {
+                format!("stop the guest on node {node_name}; if that node has just failed, try again in 10 s")
+            }
             AdminRefusal::NotReady { name } => format!("blockctl volume wait {name} --state ready"),
             AdminRefusal::Shrink { name, to, .. } => {
                 format!(

@@ -4,6 +4,9 @@
 //! its heartbeats are overdue. A script's next command arrives sooner than that. Such a request therefore waits until
 //! the obstacle is gone, or until a heartbeat shows that the guest or node was still running after the request
 //! arrived. It is then handled as usual.
+//!
+//! A guest whose node is down never detaches. The request then asks for a maintenance session, which takes the
+//! volume over under the same conditions as for a resync.
 
 use crate::api::admin::{AdminRequest, SnapshotName};
 use crate::leader::requests::find_node;
@@ -39,24 +42,34 @@ impl Service {
     /// Queues the request if it has to wait, and returns it otherwise.
     pub(crate) fn delay_while_closing(&mut self, state: &MetaState, arrival: Arrival) -> Option<Arrival> {
         let running = |seen: Option<Time>| seen.is_some_and(|at| at >= arrival.at + DISCONNECT_NOTICE_DELAY);
-        let may_be_stopping = match &arrival.request {
+        let branch = match &arrival.request {
             AdminRequest::VolumeDelete { name, force: None, .. }
             | AdminRequest::VolumeRename { name, .. }
             | AdminRequest::VolumeResize { name, shrink: Some(_), .. }
             | AdminRequest::VolumeRollback { name: SnapshotName { volume: name, .. }, .. } => {
-                state.volume_named(name).is_some_and(|(_, volume)| {
-                    let guest = state.branches()[&volume.branch].guest();
-                    guest.is_some_and(|guest| !state.node_down(guest.node))
-                        && !running(self.guest_last_seen(state, volume.branch))
-                })
+                state.volume_named(name).map(|(_, volume)| volume.branch)
             }
-            AdminRequest::NodeRemove { node } => find_node(state, node).is_ok_and(|node| {
+            _ => None,
+        };
+        let guest = branch.and_then(|branch| Some((branch, state.branches()[&branch].guest()?.node)));
+        let may_be_stopping = match (&arrival.request, guest) {
+            (_, Some((branch, node))) => {
+                state.node_down(node) || !running(self.guest_last_seen(state, branch))
+            }
+            (AdminRequest::NodeRemove { node }, _) => find_node(state, node).is_ok_and(|node| {
                 !state.node_down(node) && !running(self.liveness.heartbeats.get(&node).map(|last| last.at))
             }),
             _ => false,
         };
         if !may_be_stopping || self.now >= arrival.at + WAIT_TIMEOUT {
+            if let Some(branch) = branch.filter(|_| self.now > arrival.at) {
+                self.planner.release_session(branch);
+            }
             return Some(arrival);
+        }
+        if let Some((branch, _)) = guest.filter(|(_, node)| state.node_down(*node) && self.now == arrival.at)
+        {
+            self.planner.want_session(branch, self.now);
         }
         self.delayed.0.push(arrival);
         None

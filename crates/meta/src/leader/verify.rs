@@ -84,6 +84,7 @@ impl Service {
             return;
         }
         if status.finished {
+            self.planner.release_session(status.branch);
             self.commit_result(state, &status);
         }
         self.verifications.reports.insert(request, Report { node, at: self.now, status });

@@ -84,6 +84,11 @@ pub(crate) struct Planner {
 }
 
 impl Planner {
+    /// Withdraws the request of [`want_session`](Self::want_session).
+    pub(crate) fn release_session(&mut self, branch: BranchId) {
+        self.wanted.remove(&branch);
+    }
+
     /// Requests a session for the branch, on behalf of an administrative request.
     pub(crate) fn want_session(&mut self, branch: BranchId, now: Time) {
         self.wanted.insert(branch, now);
@@ -361,7 +366,12 @@ impl Service {
         let now = self.now;
         let since = *self.planner.guest_lost_at.entry(branch).or_insert(now);
         let reachable = state.node_down(session.node) && self.liveness.is_reached(now, state, session.node);
-        (reachable || now.since(since) < GUEST_GRACE).then_some(SessionKind::Guest)
+        // A healthy branch is examined only on demand, which can be long after its node went down.
+        let down_ms = node
+            .filter(|n| n.down.is_some())
+            .map_or(0, |n| self.uptime_ms().saturating_sub(n.down_uptime_ms));
+        let lost_for = now.since(since).max(Span::millis(down_ms));
+        (reachable || lost_for < GUEST_GRACE).then_some(SessionKind::Guest)
     }
 
     /// Returns whether the branch has work that a session could do now.

@@ -50,6 +50,17 @@ fn request_waits_for_a_session_whose_guest_has_left() {
 }
 
 #[test]
+fn request_takes_the_volume_from_a_guest_whose_node_has_failed() {
+    for request in requests_that_need_a_detached_volume().into_iter().chain([snapshot_request("v", "t", 2)]) {
+        let (mut fleet, _) = with_guest();
+        fleet.kill_until_down(1, 10);
+        fleet.run(Span::secs(11));
+        let token = fleet.submit(2 << 64, request.clone());
+        assert_eq!(fleet.response(token, 10).err(), None, "{request:?}");
+    }
+}
+
+#[test]
 fn volume_that_is_in_use_is_refused_within_a_second() {
     let (mut fleet, _) = with_guest();
     for (id, request) in (2 << 64..).zip(requests_that_need_a_detached_volume()) {

@@ -39,7 +39,7 @@ fn a_refused_shrink_names_the_obstacle() {
     assert_eq!(world.refusal_code(op(SIZE, 100)), 1201);
     let epoch = world.guest(b, 2).epoch;
     let refused = world.admin(shrink(volume, b, SMALLER, true)).expect_err("a guest is attached");
-    assert_eq!((refused.code(), refused.remedy()), (1203, "detach it on node node-2".into()));
+    assert!(refused.code() == 1203 && refused.remedy().starts_with("stop the guest on node node-2"));
     world.node(Op::Detach { branch: b, epoch, clean: false });
     // A seal in progress blocks the shrink.
     world.snapshot(volume, "a").expect("the seal starts");
