@@ -1,0 +1,109 @@
+//! Everything that one party needs for mutual TLS, and the file that stores it.
+
+use crate::{Certificate, Error, Identity, Key, invalid};
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+/// A private key, its certificate, and the authorities to trust.
+#[derive(Clone, Debug)]
+pub struct Credential {
+    key: Key,
+    certificate: Certificate,
+    identity: Identity,
+    authorities: Vec<Certificate>,
+}
+
+impl Credential {
+    /// Combines the parts. There are two `authorities` during a rotation, and otherwise one.
+    ///
+    /// # Errors
+    /// Fails if the certificate is for another key or has no identity, or if there is no authority.
+    pub fn new(
+        key: Key,
+        certificate: Certificate,
+        authorities: Vec<Certificate>,
+    ) -> Result<Credential, Error> {
+        let refuse = invalid("credential");
+        let identity = certificate.identity().ok_or_else(|| refuse("the certificate is not from blockd"))?;
+        if certificate.public_key() != key.public_key() {
+            return Err(refuse("the certificate belongs to another key"));
+        }
+        if authorities.is_empty() {
+            return Err(refuse("the certificate of the cluster's authority is missing"));
+        }
+        Ok(Credential { key, identity: identity.clone(), certificate, authorities })
+    }
+
+    /// Returns the private key.
+    pub fn key(&self) -> &Key {
+        &self.key
+    }
+
+    /// Returns the holder's certificate.
+    pub fn certificate(&self) -> &Certificate {
+        &self.certificate
+    }
+
+    /// Returns the holder.
+    pub fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// Returns the certificates of the trusted authorities.
+    pub fn authorities(&self) -> &[Certificate] {
+        &self.authorities
+    }
+
+    /// Encodes the key, the certificate and the authorities as PEM sections, in that order.
+    pub fn pem(&self) -> String {
+        let certificates = std::iter::once(&self.certificate).chain(&self.authorities);
+        certificates.fold(self.key.pem(), |text, certificate| text + &certificate.pem())
+    }
+
+    /// Parses the output of [`Credential::pem`].
+    ///
+    /// # Errors
+    /// Fails if a section is missing or invalid, or as [`Credential::new`] does.
+    pub fn from_pem(text: &str) -> Result<Credential, Error> {
+        let sections = pem::parse_many(text).map_err(invalid("credential"))?;
+        let [key, certificate, authorities @ ..] = &sections[..] else {
+            return Err(invalid("credential")("expected a private key followed by certificates"));
+        };
+        let parse = |section: &pem::Pem| Certificate::from_der(section.contents());
+        let authorities = authorities.iter().map(parse).collect::<Result<_, _>>()?;
+        Credential::new(Key::from_der(key.contents())?, parse(certificate)?, authorities)
+    }
+
+    /// Reads the file at `path`, or returns `None` if it does not exist.
+    ///
+    /// # Errors
+    /// Fails on any other I/O error, or if the contents are invalid.
+    pub fn load(path: &Path) -> Result<Option<Credential>, Error> {
+        let failed = |source| Error::File { path: path.into(), source };
+        match std::fs::read_to_string(path) {
+            Ok(text) => Credential::from_pem(&text).map(Some).map_err(|e| failed(io::Error::other(e))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(failed(error)),
+        }
+    }
+
+    /// Atomically and durably replaces the file at `path`. Only its owner can read it.
+    ///
+    /// # Errors
+    /// Fails on an I/O error. The file then has either its old or its new contents.
+    pub fn save(&self, path: &Path) -> Result<(), Error> {
+        let write = || {
+            let temporary = path.with_added_extension("new");
+            // A file that already exists would keep its owner and mode.
+            let _ = std::fs::remove_file(&temporary);
+            let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+            file.write_all(self.pem().as_bytes())?;
+            file.sync_all()?;
+            std::fs::rename(&temporary, path)?;
+            File::open(std::path::absolute(path)?.parent().unwrap_or(Path::new("/")))?.sync_all()
+        };
+        write().map_err(|source| Error::File { path: path.into(), source })
+    }
+}
