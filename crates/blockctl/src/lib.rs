@@ -54,6 +54,9 @@ use std::process::ExitCode;
 /// Runs `blockctl` with the arguments of this process and returns its exit code.
 #[must_use]
 pub fn main() -> ExitCode {
+    if let Some(exit) = manual::write_if_requested::<Cli>() {
+        return exit;
+    }
     let Cli { context, command } = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {

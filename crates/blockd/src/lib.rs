@@ -17,7 +17,7 @@
 //! # Where to start reading
 //!
 //! [`startup::run`] assembles the daemon, and [`shard::Shard::run`] is its event loop. [`tools`] implements
-//! `blockd-format`, `blockd-inspect` and `blockd-salvage`. Unsafe code is confined to [`ring`] and [`sys`].
+//! `blockd format`, `blockd inspect` and `blockd salvage`. Unsafe code is confined to [`ring`] and [`sys`].
 #![warn(missing_docs)]
 
 pub mod clients;

@@ -1,5 +1,7 @@
 //! Entry point of `blockd`, the storage node daemon. The library crate describes its design.
 
+mod commands;
+
 use anyhow::Context;
 use blockd::config::{Config, LogFormat};
 use blockd::shard::StopOutcome;
@@ -12,6 +14,7 @@ use std::process::ExitCode;
 const EXAMPLES: &str = "Examples:
   blockd --config /etc/blockd/blockd.toml
   blockd --config ./blockd.toml --check-config
+  blockd inspect /dev/nvme0n1
 
 SIGTERM shuts down cleanly. SIGHUP reloads the log filter and metad_file.
 The configuration keys are described in docs/reference/configuration.md.";
@@ -22,9 +25,12 @@ The configuration keys are described in docs/reference/configuration.md.";
     version,
     long_version = blockd::long_version(),
     about = "Run a storage node: store replicas on local drives and serve volumes over NBD",
-    after_help = EXAMPLES
+    after_help = EXAMPLES,
+    args_conflicts_with_subcommands = true
 )]
 struct Arguments {
+    #[command(subcommand)]
+    command: Option<commands::Command>,
     /// Path of the configuration file.
     #[arg(long, default_value = "/etc/blockd/blockd.toml")]
     config: PathBuf,
@@ -37,11 +43,14 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    daemon::finish(run())
+    manual::write_if_requested::<Arguments>().unwrap_or_else(|| daemon::finish(run()))
 }
 
 fn run() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
+    if let Some(command) = arguments.command {
+        return command.run();
+    }
     let config = Config::load(&arguments.config).context("cannot load the configuration")?;
     if arguments.check_config {
         println!("{}: configuration is valid", arguments.config.display());

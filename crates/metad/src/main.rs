@@ -37,7 +37,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    daemon::finish(run())
+    manual::write_if_requested::<Arguments>().unwrap_or_else(|| daemon::finish(run()))
 }
 
 fn run() -> anyhow::Result<ExitCode> {

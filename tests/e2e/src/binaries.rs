@@ -28,7 +28,7 @@ pub fn cargo(args: &str) -> Command {
 /// Builds the daemons, `blockctl` and the fault injectors in the `dev` profile and returns their directory.
 pub fn dev() -> Result<PathBuf> {
     prebuilt_or(|| {
-        build_like_tests("--bin blockd* --bin metad --bin blockctl --bin forgetful --bin jepsen-like")
+        build_like_tests("--bin blockd --bin metad --bin blockctl --bin forgetful --bin jepsen-like")
     })
 }
 

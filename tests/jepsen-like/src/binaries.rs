@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const PROGRAMS: [&str; 5] = ["blockd", "metad", "blockctl", "blockd-inspect", "forgetful"];
+const PROGRAMS: [&str; 4] = ["blockd", "metad", "blockctl", "forgetful"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))

@@ -86,13 +86,13 @@ impl ClusterHandle {
     /// Corrupts guest data on a node's drive, and returns the number of corrupted blocks.
     pub fn corrupt(&self, node: u32, rng: &mut Rng) -> Result<u64> {
         let drive = self.drive(node);
-        let mut inspect = Command::new(self.binaries.join("blockd-inspect"));
-        let text = output(inspect.arg("--force").arg(&drive), COMMAND_TIMEOUT)?;
+        let mut inspect = Command::new(self.binaries.join("blockd"));
+        let text = output(inspect.args(["inspect", "--force"]).arg(&drive), COMMAND_TIMEOUT)?;
         let info: Value = serde_json::from_str(&text)?;
         // Corrupt only the data zone, because most of the journal is never read again.
         let start = info["superblock"]["layout"]["data_start"].as_u64();
         let start =
-            start.with_context(|| format!("blockd-inspect reported no layout for {}", drive.display()))?;
+            start.with_context(|| format!("blockd inspect reported no layout for {}", drive.display()))?;
         corrupt(&drive, start * BLOCK as u64, rng)
     }
 

@@ -464,7 +464,7 @@ pub const ERRORS: &[Entry] = entries! {
     E1945 "Import failed"
 
     /// No drive could be read, a running blockd holds the drives, they contain no such volume, or the
-    /// image file already exists. `blockd-salvage` prints the reason above this error. The drives were
+    /// image file already exists. `blockd salvage` prints the reason above this error. The drives were
     /// not modified.
     E1946 "Salvage failed"
 
@@ -491,8 +491,8 @@ pub const ERRORS: &[Entry] = entries! {
     /// `--drive-size` to restart it, or delete it with `blockctl dev down --wipe`.
     E1955 "Development cluster has a different size"
 
-    /// `blockctl` looks for `blockd`, `metad`, `blockd-format` and `blockd-salvage` in its own
-    /// directory. Build them with `cargo build -p blockd -p metad -p blockctl`.
+    /// `blockctl` looks for `blockd` and `metad` in its own directory.
+    /// Build them with `cargo build -p blockd -p metad -p blockctl`.
     E1956 "Program not found"
 
     /// The nodes of a development cluster are named `n1`, `n2` and so on, and its metads `m1` to `m3`.
@@ -513,7 +513,7 @@ pub const ERRORS: &[Entry] = entries! {
     /// metads is down. Run `blockctl dev start all`.
     E1961 "Development cluster has no metad leader"
 
-    /// `blockd-format` failed. The message includes its output.
+    /// `blockd format` failed. The message includes its output.
     E1962 "Cannot format a development drive"
 
     /// A file in the cluster's directory was edited or only partly written. If you do not need the

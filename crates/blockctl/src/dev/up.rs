@@ -77,7 +77,7 @@ pub async fn up(cluster: &DevCluster, options: &Options) -> Result<ClusterInfo> 
 
 fn check_preconditions(cluster: &DevCluster, nodes: u32, drive_size: u64) -> Result<()> {
     cluster.check_socket_paths(nodes)?;
-    for program in ["metad", "blockd", "blockd-format"] {
+    for program in ["metad", "blockd"] {
         sibling_program(program)?;
     }
     let dir = cluster.path();
@@ -100,7 +100,7 @@ struct Creation<'a> {
     nodes: u32,
     dir_existed: bool,
     spawned: Vec<Spawned>,
-    /// The running `blockd-format` processes, each with the ID of its node.
+    /// The running `blockd format` processes, each with the ID of its node.
     formatters: Vec<(u32, Child)>,
     complete: bool,
 }
@@ -215,9 +215,9 @@ fn blockd_config(id: u32, cluster_id: &str) -> String {
 }
 
 fn spawn_formatter(cluster: &DevCluster, node: u32, cluster_id: &str, size: u64) -> Result<Child> {
-    let program = sibling_program("blockd-format")?;
+    let program = sibling_program("blockd")?;
     let mut command = Command::new(&program);
-    command.arg(cluster.drive(node)).args(["--cluster", cluster_id]);
+    command.arg("format").arg(cluster.drive(node)).args(["--cluster", cluster_id]);
     command.args(["--node", &node.to_string(), "--size", &size.to_string()]);
     command
         .stdin(Stdio::null())

@@ -55,7 +55,7 @@ pub enum DeviceError {
 pub enum Access {
     /// For reading and writing, with an exclusive lock.
     ReadWrite,
-    /// For reading, without a lock. `blockd-inspect --force` uses it on a drive that is in use.
+    /// For reading, without a lock. `blockd inspect --force` uses it on a drive that is in use.
     ReadOnlyShared,
     /// For reading, with an exclusive lock.
     ReadOnly,

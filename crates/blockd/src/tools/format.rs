@@ -55,7 +55,7 @@ fn size_remedy(error: LayoutError) -> String {
 pub enum Tool {
     /// `blockctl drive add`.
     Blockctl,
-    /// `blockd-format`.
+    /// `blockd format`.
     BlockdFormat,
 }
 
@@ -63,7 +63,7 @@ impl Tool {
     const fn force(self) -> &'static str {
         match self {
             Tool::Blockctl => "blockctl drive add --force=REASON",
-            Tool::BlockdFormat => "blockd-format --force",
+            Tool::BlockdFormat => "blockd format --force",
         }
     }
     const fn new_file(self) -> &'static str {
@@ -306,7 +306,7 @@ mod tests {
         );
         let by_hand =
             format(&path, &FormatOptions { tool: Tool::BlockdFormat, ..options() }).unwrap_err().to_string();
-        assert!(by_hand.ends_with("To overwrite it: blockd-format --force"), "{by_hand}");
+        assert!(by_hand.ends_with("To overwrite it: blockd format --force"), "{by_hand}");
         let forced = format(&path, &FormatOptions { force: true, ..options() }).unwrap();
         assert_ne!(forced.drive, f.drive);
     }

@@ -257,7 +257,7 @@ impl Restore {
 ))]
 pub struct RecoverFromDrives {
     /// ID of the cluster. Find it as `cluster` in node.toml in any node's state directory, or with
-    /// `blockd-inspect --force DRIVE`.
+    /// `blockd inspect --force DRIVE`.
     #[arg(long, value_name = "ID", value_parser = parse_cluster_id)]
     cluster: [u8; 16],
     /// Name of the cluster.

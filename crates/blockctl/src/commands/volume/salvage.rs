@@ -1,4 +1,4 @@
-//! `blockctl volume salvage`: runs the `blockd-salvage` program and formats its JSON report.
+//! `blockctl volume salvage`: runs `blockd salvage` and formats its JSON report.
 
 use crate::context::Context;
 use crate::dev::sibling_program;
@@ -41,7 +41,8 @@ pub struct Salvage {
 
 impl Salvage {
     pub fn run(self, context: &Context) -> Result<Output> {
-        let mut command = Command::new(sibling_program("blockd-salvage")?);
+        let mut command = Command::new(sibling_program("blockd")?);
+        command.arg("salvage");
         for drive in &self.drives {
             command.arg("--drives").arg(drive);
         }
@@ -57,11 +58,11 @@ impl Salvage {
                 "correct the problem in that message; if a drive is in use, stop the blockd that uses it"
             }
         };
-        let result = command.output().map_err(|error| CliError::io("blockd-salvage", &error))?;
+        let result = command.output().map_err(|error| CliError::io("blockd salvage", &error))?;
         let Ok(report @ Value::Object(_)) = serde_json::from_slice(&result.stdout) else {
             let messages = String::from_utf8_lossy(&result.stderr);
             let cause = if messages.is_empty() {
-                "see the message from blockd-salvage above"
+                "see the message from `blockd salvage` above"
             } else {
                 messages.trim()
             };

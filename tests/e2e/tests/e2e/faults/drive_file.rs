@@ -37,7 +37,7 @@ impl DriveFile {
     pub fn open(cluster: &Cluster, node: &str) -> Result<DriveFile> {
         let path = cluster.drive_path(node);
         // The layout never changes, so it is safe to read while blockd is using the drive.
-        let inspected = cluster.host().command("blockd-inspect").arg("--force").arg(&path).outcome()?;
+        let inspected = cluster.host().command("blockd").args(["inspect", "--force"]).arg(&path).outcome()?;
         let drive = inspected.success()?.json()?;
         let position = |key| drive["superblock"]["layout"].uint(key).map(|page| page * BLOCK_SIZE as u64);
         let table = position("table_start")?..position("data_start")?;

@@ -25,7 +25,7 @@ fn interrupted_dev_up_leaves_nothing_behind() -> Result<()> {
             blockctl("dev down --wipe --yes")?.wait()?.success()?;
         }
         assert!(!dir.exists(), "{} is left", dir.display());
-        // A `blockd-format` that SIGKILL has orphaned exits by itself a little later.
+        // A `blockd format` that SIGKILL has orphaned exits by itself a little later.
         eventually(if killed { 10 } else { 0 }, || ensure_no_process_uses(&dir))?;
     }
     Ok(())

@@ -159,7 +159,7 @@ fn grown_drive_is_reported_and_used_after_it_is_reformatted() -> Result<()> {
     cluster.kill("n2")?;
     let info: Value = serde_json::from_slice(&std::fs::read(cluster.dir().join("cluster.json"))?)?;
     let options = format!("--force --node 2 --cluster {}", info.string("cluster")?);
-    cluster.host().command("blockd-format").arg(&path).words(&options).run()?;
+    cluster.host().command("blockd").arg("format").arg(&path).words(&options).run()?;
     let starting = cluster.command("dev start n2").start()?;
     cluster.ctl(&format!("drive drain {} --wait 120", old.string("id")?))?;
     cluster.ctl(&format!("drive remove {} --yes", old.string("id")?))?;

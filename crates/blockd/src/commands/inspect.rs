@@ -1,21 +1,18 @@
-//! `blockd-inspect`: prints the on-disk metadata of a drive as JSON. It never writes to the drive.
+//! `blockd inspect`: prints the on-disk metadata of a drive as JSON. It never writes to the drive.
 
 use anyhow::Context;
 use blockd::device::{Access, READ_ONLY_LOCK_WAIT, open};
 use blockd::tools::inspect::inspect;
-use clap::Parser;
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-#[derive(Parser)]
+#[derive(clap::Args)]
 #[command(
-    name = "blockd-inspect",
-    version,
     about = "Print a drive's superblock, records, extent table and journal as JSON",
-    after_help = "Examples:\n  blockd-inspect /dev/nvme0n1\n  blockd-inspect --force /dev/nvme0n1 | jq .superblock"
+    after_help = "Examples:\n  blockd inspect /dev/nvme0n1\n  blockd inspect --force /dev/nvme0n1 | jq .superblock"
 )]
-struct Arguments {
+pub struct Arguments {
     /// Block device or file to inspect.
     path: PathBuf,
     /// Read the drive even if blockd is using it. The output may then be inconsistent.
@@ -23,17 +20,12 @@ struct Arguments {
     force: bool,
 }
 
-fn main() -> ExitCode {
-    daemon::finish(run())
-}
-
-fn run() -> anyhow::Result<ExitCode> {
-    let arguments = Arguments::parse();
+pub fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
     let access = if arguments.force { Access::ReadOnlyShared } else { Access::ReadOnly };
     let drive = open(&arguments.path, access, READ_ONLY_LOCK_WAIT)
         .context("cannot open the drive (use --force if blockd is running on it)")?;
     let report = inspect(&drive).context("cannot inspect the drive")?;
-    // Ignore a closed pipe, as with `blockd-inspect DRIVE | head`.
+    // Ignore a closed pipe, as with `blockd inspect DRIVE | head`.
     let _ = writeln!(std::io::stdout(), "{report:#}");
     Ok(ExitCode::SUCCESS)
 }

@@ -1,23 +1,22 @@
-//! `blockd-format`: formats a drive for one node of a cluster and prints the result as JSON.
+//! `blockd format`: formats a drive for one node of a cluster and prints the result as JSON.
 
 use anyhow::Context;
 use blockd::config::parse_cluster;
 use blockd::tools::format::{FormatOptions, Tool, format};
-use clap::Parser;
 use proto::text::parse_size;
 use proto::{ClusterId, NodeId};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "Examples:
-  blockd-format /dev/nvme0n1 --cluster 5f0c9d2e7a4b4c1d8e3f6a7b8c9d0e1f --node 3
-  blockd-format drive.img --size 10GiB --cluster 5f0c9d2e7a4b4c1d8e3f6a7b8c9d0e1f --node 3
+  blockd format /dev/nvme0n1 --cluster 5f0c9d2e7a4b4c1d8e3f6a7b8c9d0e1f --node 3
+  blockd format drive.img --size 10GiB --cluster 5f0c9d2e7a4b4c1d8e3f6a7b8c9d0e1f --node 3
 
 On a running node, `blockctl drive add` formats and mounts a drive in one step.";
 
-#[derive(Parser)]
-#[command(name = "blockd-format", version, about = "Format a drive for blockd", after_help = EXAMPLES)]
-struct Arguments {
+#[derive(clap::Args)]
+#[command(about = "Format a drive for blockd", after_help = EXAMPLES)]
+pub struct Arguments {
     /// Block device or file to format. A missing file is created if --size is given.
     path: PathBuf,
     /// Cluster id, 32 hexadecimal digits.
@@ -37,12 +36,7 @@ struct Arguments {
     force: bool,
 }
 
-fn main() -> ExitCode {
-    daemon::finish(run())
-}
-
-fn run() -> anyhow::Result<ExitCode> {
-    let arguments = Arguments::parse();
+pub fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
     let options = FormatOptions {
         tool: Tool::BlockdFormat,
         cluster: arguments.cluster,

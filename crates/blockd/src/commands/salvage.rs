@@ -1,8 +1,7 @@
-//! `blockd-salvage`: recovers a volume from offline drives into an image file. It never writes to the drives.
+//! `blockd salvage`: recovers a volume from offline drives into an image file. It never writes to the drives.
 
 use anyhow::Context;
 use blockd::tools::salvage::{Branch, Report, Salvage, format_generations};
-use clap::Parser;
 use proto::Generation;
 use proto::text::{format_size, parse_size};
 use serde_json::{Value, json};
@@ -18,14 +17,12 @@ const EXIT_INCOMPLETE: u8 = 3;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 const EXAMPLES: &str = "Examples:
-  blockd-salvage --drives /dev/sdb,/dev/sdc
-  blockd-salvage --drives /dev/sdb,/dev/sdc web web.img
-  blockd-salvage --drives /dev/sdb,/dev/sdc --generation 4 web web-snapshot.img";
+  blockd salvage --drives /dev/sdb,/dev/sdc
+  blockd salvage --drives /dev/sdb,/dev/sdc web web.img
+  blockd salvage --drives /dev/sdb,/dev/sdc --generation 4 web web-snapshot.img";
 
-#[derive(Parser)]
+#[derive(clap::Args)]
 #[command(
-    name = "blockd-salvage",
-    version,
     after_help = EXAMPLES,
     about = "Recover a volume from offline drives into an image file",
     long_about = "Recover a volume from offline drives into an image file.\n\nStop blockd first. metad is not \
@@ -34,7 +31,7 @@ const EXAMPLES: &str = "Examples:
          drives.\n\nThe exit code is 0 if the image is complete, and 3 if data is missing or may be out of \
          date."
 )]
-struct Arguments {
+pub struct Arguments {
     /// Volume name, or a branch id from the listing, such as b12. Omit it to list the volumes.
     #[arg(requires = "out")]
     volume: Option<String>,
@@ -56,12 +53,7 @@ struct Arguments {
     dry_run: bool,
 }
 
-fn main() -> ExitCode {
-    daemon::finish(run())
-}
-
-fn run() -> anyhow::Result<ExitCode> {
-    let arguments = Arguments::parse();
+pub fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
     let salvage = Salvage::open(&arguments.drives).context("cannot open the drives")?;
     for reason in &salvage.unreadable {
         eprintln!("warning: skipping an unreadable drive: {reason}");
