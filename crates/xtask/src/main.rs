@@ -6,6 +6,8 @@
 mod bench;
 mod demo;
 mod fuzz;
+mod hosts;
+mod package;
 mod verify;
 
 use anyhow::{Result, ensure};
@@ -38,6 +40,15 @@ enum Task {
     Demo,
     /// Build optimized binaries for installation and print their directory
     Dist,
+    /// Build the package for Debian 12 and 13, and print its path
+    ///
+    /// Build it on Debian 12, because programs that are built on Debian 13 may need its newer C library.
+    Package(package::Options),
+    /// Test the package and the Ansible collection on booted Debian hosts (needs root)
+    ///
+    /// The hosts are systemd-nspawn containers on a private network. The command installs the programs that it
+    /// needs with apt-get, and downloads Debian 12, Debian 13 and Ansible into a cache.
+    Hosts(hosts::Options),
     /// Measure performance and compare it with the project's targets
     ///
     /// Benchmarks need an otherwise idle machine, and fail if a target is missed. As root on Debian they
@@ -80,6 +91,8 @@ fn run(task: Task) -> Result<()> {
         Task::Verify => verify::run(),
         Task::Demo => demo::run(),
         Task::Dist => binaries::build_dist().map(|dir| println!("{}", dir.display())),
+        Task::Package(options) => package::build(&options).map(|path| println!("{}", path.display())),
+        Task::Hosts(options) => hosts::run(options),
         Task::Bench(benchmark) => benchmark.run(),
         Task::Fuzz(options) => fuzz::run(&options),
         Task::Nightly { seeds, from } => nightly(seeds, from),

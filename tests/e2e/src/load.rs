@@ -75,6 +75,15 @@ pub struct Progress {
 }
 
 impl Progress {
+    /// Returns the totals of a log's text, without its last line if that is incomplete.
+    pub fn of_log(log: &str) -> Result<Progress> {
+        let mut progress = Progress::default();
+        log.split_inclusive('\n')
+            .filter(|line| line.ends_with('\n'))
+            .try_for_each(|line| progress.record(line))?;
+        Ok(progress)
+    }
+
     fn record(&mut self, line: &str) -> Result<()> {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let number = |index: usize| -> Result<u64> {

@@ -28,6 +28,10 @@ fn package_of(program: &str) -> &str {
         "ip" | "tc" => "iproute2",
         "nft" => "nftables",
         "mke2fs" | "e2fsck" => "e2fsprogs",
+        "dpkg-shlibdeps" => "dpkg-dev",
+        "strip" => "binutils",
+        "systemd-nspawn" => "systemd-container",
+        "ssh" | "ssh-keygen" => "openssh-client",
         same_name => same_name,
     }
 }

@@ -1,0 +1,221 @@
+//! `cargo xtask package`: assembles the Debian package from the programs and the files in `deploy/debian`.
+//!
+//! The programs need only the C library. A package that is built on Debian 12 therefore also installs on Debian 13.
+
+use anyhow::{Context, Result};
+use e2e::binaries::{self, cargo};
+use e2e::{Json, Run, prerequisites};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+const PROGRAMS: [&str; 3] = ["blockd", "metad", "blockctl"];
+const MAINTAINER: &str = "The blockd authors <blockd@users.noreply.github.com>";
+const NEXT_VERSION_FEATURES: &str = "--features blockd/next-version,metad/next-version";
+
+/// The files of `deploy/debian` that are installed unchanged, each with its destination and mode.
+const FILES: [(&str, &str, u32); 12] = [
+    ("preinst", "DEBIAN/preinst", 0o755),
+    ("postinst", "DEBIAN/postinst", 0o755),
+    ("prerm", "DEBIAN/prerm", 0o755),
+    ("postrm", "DEBIAN/postrm", 0o755),
+    // Debian 12's tools look for units below /lib, which is a link to /usr/lib in both releases.
+    ("blockd.service", "lib/systemd/system/blockd.service", 0o644),
+    ("blockd.socket", "lib/systemd/system/blockd.socket", 0o644),
+    ("metad.service", "lib/systemd/system/metad.service", 0o644),
+    ("sysusers.conf", "usr/lib/sysusers.d/blockd.conf", 0o644),
+    ("tmpfiles.conf", "usr/lib/tmpfiles.d/blockd.conf", 0o644),
+    ("copyright", "usr/share/doc/blockd/copyright", 0o644),
+    ("blockd.toml", "usr/share/doc/blockd/examples/blockd.toml", 0o644),
+    ("metad.toml", "usr/share/doc/blockd/examples/metad.toml", 0o644),
+];
+
+const COMPLETIONS: [(&str, &str); 3] = [
+    ("bash", "usr/share/bash-completion/completions/blockctl"),
+    ("zsh", "usr/share/zsh/vendor-completions/_blockctl"),
+    ("fish", "usr/share/fish/vendor_completions.d/blockctl.fish"),
+];
+
+#[derive(clap::Args, Default)]
+pub struct Options {
+    /// Package the programs in this directory instead of building them
+    #[arg(long, value_name = "DIR", conflicts_with = "dev")]
+    pub bin_dir: Option<PathBuf>,
+    /// Build with the dev profile, which is quick but only good for tests
+    #[arg(long)]
+    pub dev: bool,
+    /// Build the test-only next version, which adds a frame type and a Raft command. Never install it in a real
+    /// cluster
+    #[arg(long)]
+    pub next_version: bool,
+    /// Version of the package [default: the workspace's, followed by "+next" with --next-version]
+    #[arg(long)]
+    pub version: Option<String>,
+    /// Directory for the package [default: target/package]
+    #[arg(long, value_name = "DIR")]
+    pub output: Option<PathBuf>,
+}
+
+/// Builds the package and returns its path.
+pub fn build(options: &Options) -> Result<PathBuf> {
+    prerequisites::require(&["dpkg-deb", "dpkg-shlibdeps", "strip"])?;
+    let suffix = if options.next_version { "+next" } else { "" };
+    let version = options.version.clone().unwrap_or(format!("{}{suffix}", env!("CARGO_PKG_VERSION")));
+    let architecture = Command::new("dpkg").arg("--print-architecture").run()?.trim().to_owned();
+    let bin_dir = programs(options)?;
+
+    // The package takes its permissions from the staged files.
+    rustix::process::umask(0o022.into());
+    let scratch = tempfile::tempdir()?;
+    let tree = Tree(scratch.path().join("debian/blockd"));
+    for (source, destination, mode) in FILES {
+        tree.write(destination, fs::read(Path::new("deploy/debian").join(source))?, mode)?;
+    }
+    tree.add_programs(&bin_dir)?;
+    let time = source_time()?;
+    tree.add_documents(&version, &time)?;
+    tree.add_control(scratch.path(), &version, &architecture)?;
+
+    let output = options.output.clone().unwrap_or_else(|| binaries::target_dir().join("package"));
+    fs::create_dir_all(&output).with_context(|| format!("cannot create {}", output.display()))?;
+    let package = std::path::absolute(output.join(format!("blockd_{version}_{architecture}.deb")))?;
+    let mut dpkg_deb = Command::new("dpkg-deb");
+    dpkg_deb.env("SOURCE_DATE_EPOCH", time).words("--root-owner-group -Zgzip -z6 --build");
+    dpkg_deb.arg(&tree.0).arg(&package).run()?;
+    Ok(package)
+}
+
+/// Builds the programs if necessary, and returns their directory.
+fn programs(options: &Options) -> Result<PathBuf> {
+    if let Some(dir) = &options.bin_dir {
+        return Ok(dir.clone());
+    }
+    if !options.dev && !options.next_version {
+        return binaries::build_dist();
+    }
+    // The next version stays out of target/dist, from which people install.
+    let (profile, dir) = if options.dev { ("dev", "debug") } else { ("release", "release") };
+    let features = if options.next_version { NEXT_VERSION_FEATURES } else { "" };
+    cargo(&format!("build --quiet --bins --profile {profile} -p blockd -p metad -p blockctl {features}"))
+        .run_attached()?;
+    Ok(binaries::target_dir().join(dir))
+}
+
+/// Returns the time of the source in Unix seconds, so that the same source gives the same package.
+fn source_time() -> Result<String> {
+    let time = std::env::var("SOURCE_DATE_EPOCH")
+        .or_else(|_| Command::new("git").words("log -1 --format=%ct").run());
+    Ok(time.context("outside a git checkout, set SOURCE_DATE_EPOCH")?.trim().to_owned())
+}
+
+/// The directory that becomes the package.
+struct Tree(PathBuf);
+
+impl Tree {
+    fn directory(&self, path: &str) -> Result<PathBuf> {
+        let dir = self.0.join(path);
+        fs::create_dir_all(&dir)?;
+        Ok(dir)
+    }
+
+    fn write(&self, path: &str, content: impl AsRef<[u8]>, mode: u32) -> Result<()> {
+        self.directory(path.rsplit_once('/').map_or("", |(dir, _)| dir))?;
+        fs::write(self.0.join(path), content)?;
+        Ok(fs::set_permissions(self.0.join(path), fs::Permissions::from_mode(mode))?)
+    }
+
+    /// Returns a command that runs a shell script in the tree.
+    fn shell(&self, script: &str) -> Command {
+        let mut shell = Command::new("sh");
+        shell.current_dir(&self.0).args(["-ec", script]);
+        shell
+    }
+
+    /// Adds the programs, and the manual pages and completion scripts that they generate.
+    fn add_programs(&self, bin_dir: &Path) -> Result<()> {
+        let (bin, manual) = (self.directory("usr/bin")?, self.directory("usr/share/man/man1")?);
+        for program in PROGRAMS {
+            // Symbols stay, because they make backtraces and profiles readable.
+            let mut strip = Command::new("strip");
+            strip.words("--strip-debug --remove-section=.comment -o").arg(bin.join(program));
+            strip.arg(bin_dir.join(program)).run()?;
+            Command::new(bin.join(program)).arg("--write-manual").arg(&manual).run()?;
+        }
+        self.shell("gzip -9n usr/share/man/man1/*").run()?;
+        for (shell, path) in COMPLETIONS {
+            self.write(path, Command::new(bin.join("blockctl")).args(["completion", shell]).run()?, 0o644)?;
+        }
+        self.directory("etc/blockd").map(drop)
+    }
+
+    fn add_documents(&self, version: &str, time: &str) -> Result<()> {
+        let date = Command::new("date").words(&format!("--utc --rfc-email --date=@{time}")).run()?;
+        let changelog = format!(
+            "blockd ({version}) stable; urgency=medium\n\n  * NEWS.gz lists the changes in this version.\n\n \
+             -- {MAINTAINER}  {date}"
+        );
+        // Debian expects another name if the version has a revision.
+        let name = if version.contains('-') { "changelog.Debian" } else { "changelog" };
+        let news = fs::read_to_string("CHANGELOG.md")?;
+        for (name, text) in
+            [(name, changelog), ("NEWS", news), ("third-party-licenses", third_party_licenses()?)]
+        {
+            let path = format!("usr/share/doc/blockd/{name}");
+            self.write(&path, text, 0o644)?;
+            self.shell(&format!("gzip -9n {path}")).run()?;
+        }
+        Ok(())
+    }
+
+    /// Adds the package's metadata. `source` is the directory that contains the tree as `debian/blockd`.
+    fn add_control(&self, source: &Path, version: &str, architecture: &str) -> Result<()> {
+        // dpkg-shlibdeps runs only in something that looks like a source package.
+        fs::write(source.join("debian/control"), "Source: blockd\n\nPackage: blockd\nArchitecture: any\n")?;
+        let programs = PROGRAMS.map(|program| self.0.join("usr/bin").join(program));
+        let libraries = Command::new("dpkg-shlibdeps").current_dir(source).arg("-O").args(programs).run()?;
+        let size = self.shell("du -sk --apparent-size --exclude=DEBIAN . | cut -f1").run()?;
+        let control = fs::read_to_string("deploy/debian/control")?
+            .replace("@VERSION@", version)
+            .replace("@ARCHITECTURE@", architecture)
+            .replace("@MAINTAINER@", MAINTAINER)
+            .replace("@INSTALLED_SIZE@", size.trim())
+            .replace("@LIBRARIES@", libraries.trim().trim_start_matches("shlibs:Depends="));
+        self.write("DEBIAN/control", control, 0o644)?;
+        self.shell("find lib usr -type f | LC_ALL=C sort | xargs md5sum > DEBIAN/md5sums").run().map(drop)
+    }
+}
+
+/// Lists the libraries that are linked into the programs, followed by the license files that they ship.
+fn third_party_licenses() -> Result<String> {
+    let tree = "tree --edges normal,no-proc-macro --prefix none -p blockd -p metad -p blockctl";
+    let tree = cargo(tree).run()?;
+    let linked: BTreeSet<Vec<&str>> = tree.lines().map(|line| line.split(' ').take(2).collect()).collect();
+    let metadata =
+        cargo("metadata --format-version 1 --filter-platform host-tuple").outcome()?.success()?.json()?;
+
+    let (mut list, mut users_by_text) = (String::new(), BTreeMap::<String, Vec<&str>>::new());
+    for package in metadata.list("packages")?.iter().filter(|package| !package["source"].is_null()) {
+        let (name, version) = (package.string("name")?, format!("v{}", package.string("version")?));
+        if !linked.contains(&vec![name, &version]) {
+            continue;
+        }
+        list += &format!("{name} {version}: {}\n", package.string("license").unwrap_or("see below"));
+        for entry in fs::read_dir(Path::new(package.string("manifest_path")?).with_file_name(""))? {
+            let entry = entry?;
+            let file_name = entry.file_name().to_string_lossy().to_uppercase();
+            let is_license =
+                ["LICENSE", "COPYING", "NOTICE"].iter().any(|start| file_name.starts_with(start));
+            if is_license && entry.path().is_file() {
+                users_by_text
+                    .entry(String::from_utf8_lossy(&fs::read(entry.path())?).into())
+                    .or_default()
+                    .push(name);
+            }
+        }
+    }
+    Ok(users_by_text
+        .iter()
+        .fold(list, |all, (text, users)| format!("{all}\n==== {}\n\n{text}", users.join(", "))))
+}

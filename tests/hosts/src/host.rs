@@ -1,0 +1,201 @@
+//! One container that boots like a machine.
+
+use crate::{Lab, Release, cache};
+use anyhow::{Context, Result, ensure};
+use e2e::{Process, Run, eventually, wait_until};
+use serde_json::Value;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The size of a drive in bytes. Its file is sparse.
+const DRIVE_SIZE: u64 = 2 << 30;
+const BOOT_TIMEOUT_SECS: u64 = 180;
+
+/// Stands in for a network manager. Like one, it takes the link down when the host shuts down.
+const NETWORK_UNIT: &str = "[Unit]
+Before=network.target network-online.target
+Wants=network.target
+
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=ip address add ADDRESS/24 dev host0
+ExecStart=ip link set host0 up
+ExecStop=ip link set host0 down
+
+[Install]
+WantedBy=multi-user.target
+";
+
+/// A loop device. The kernel detaches it when the last descriptor is closed, however the test ends.
+struct Drive {
+    path: String,
+    _open: File,
+}
+
+/// A Debian host. Its files survive [`Host::kill`] and [`Host::boot`].
+pub struct Host<'lab> {
+    lab: &'lab Lab,
+    number: u8,
+    drives: Vec<Drive>,
+    nspawn: Option<Process>,
+    /// The id of the host's systemd in the lab's process namespace.
+    init: String,
+}
+
+impl<'lab> Host<'lab> {
+    pub(crate) fn new(lab: &'lab Lab, number: u8, release: Release) -> Result<Host<'lab>> {
+        let host = Host { lab, number, drives: Vec::new(), nspawn: None, init: String::new() };
+        fs::create_dir(host.dir())?;
+        let script = r#"
+            cd "$1"
+            mkdir changes work root
+            mount -t overlay overlay -o "lowerdir=$2,upperdir=$1/changes,workdir=$1/work" root
+            echo "$3" > root/etc/hostname
+            printf '127.0.0.1 localhost\n' > root/etc/hosts
+            for n in $(seq 20); do printf '10.77.0.%d node%02d\n' "$n" "$n"; done >> root/etc/hosts
+            : > root/etc/resolv.conf
+            systemd-id128 new > root/etc/machine-id
+            install -D -m 600 ../key.pub root/root/.ssh/authorized_keys
+            printf %s "$4" > root/etc/systemd/system/lab-network.service
+            ln -s ../lab-network.service root/etc/systemd/system/multi-user.target.wants/
+            rm -f root/etc/systemd/system/timers.target.wants/*"#;
+        let mut prepare = lab.command("sh");
+        prepare.args(["-ec", script, "sh"]).arg(host.dir()).arg(cache::root_file_system(release)?);
+        prepare.arg(host.name()).arg(NETWORK_UNIT.replace("ADDRESS", &host.address())).run()?;
+        Ok(host)
+    }
+
+    /// Returns the host name, which all hosts up to `node20` can resolve.
+    pub fn name(&self) -> String {
+        format!("node{:02}", self.number)
+    }
+
+    /// Returns the IPv4 address.
+    pub fn address(&self) -> String {
+        format!("10.77.0.{}", self.number)
+    }
+
+    fn dir(&self) -> PathBuf {
+        self.lab.path(self.name())
+    }
+
+    /// Creates an empty drive of 2 GiB, which the host has from its next boot on, and returns the device's path.
+    /// `serial` names the backing file, which blockctl reports as the serial number of a loop device.
+    pub fn add_drive(&mut self, serial: &str) -> Result<String> {
+        let file = self.dir().join(serial);
+        File::create_new(&file)?.set_len(DRIVE_SIZE)?;
+        let path = Command::new("losetup").words("--find --show").arg(&file).run()?.trim().to_owned();
+        let open = File::open(&path);
+        // Detaching a device that is open takes effect when it is closed.
+        Command::new("losetup").args(["--detach", &path]).run()?;
+        self.drives.push(Drive { path: path.clone(), _open: open? });
+        Ok(path)
+    }
+
+    /// Returns the paths of the drives.
+    pub fn drives(&self) -> Vec<&str> {
+        self.drives.iter().map(|drive| drive.path.as_str()).collect()
+    }
+
+    /// Boots the host and waits until systemd has finished starting its units.
+    pub fn boot(&mut self) -> Result<()> {
+        ensure!(self.nspawn.is_none(), "{} is already running", self.name());
+        // systemd-nspawn manages the cgroup in which it is started, so each host needs its own.
+        let script = r#"
+            cgroup=$1 console=$2; shift 2
+            [ ! -d "$cgroup" ] || find "$cgroup" -depth -type d -delete
+            mkdir -p "$cgroup"
+            echo 0 > "$cgroup/cgroup.procs"
+            exec systemd-nspawn "$@" >> "$console" 2>&1"#;
+        let mut nspawn = self.lab.command("sh");
+        nspawn.args(["-ec", script, "sh", &self.cgroup()]).arg(self.dir().join("console"));
+        nspawn.words("--boot --register=no --keep-unit --link-journal=no --resolv-conf=off --timezone=off");
+        nspawn.words("--capability=CAP_IPC_LOCK --network-bridge=lab --machine").arg(self.name());
+        nspawn.arg("--directory").arg(self.dir().join("root"));
+        nspawn.args(self.drives.iter().map(|drive| format!("--bind={}", drive.path)));
+        self.nspawn = Some(nspawn.start()?);
+
+        let booted = eventually(BOOT_TIMEOUT_SECS, || {
+            let procs = format!("{}/payload/init.scope/cgroup.procs", self.cgroup());
+            let procs = self.lab.command("cat").arg(procs).run()?;
+            self.init = procs.lines().next().context("systemd has not started")?.to_owned();
+            // Some units cannot work in a container, which leaves the system degraded.
+            self.sh("systemctl is-system-running --wait | grep -E 'running|degraded'")
+        });
+        booted.map(drop).with_context(|| format!("{} did not boot:\n{}", self.name(), self.console()))
+    }
+
+    fn cgroup(&self) -> String {
+        format!("/sys/fs/cgroup/{}/{}", self.lab.cgroup(), self.name())
+    }
+
+    /// Returns what systemd has printed to the console, over all boots.
+    pub fn console(&self) -> String {
+        String::from_utf8_lossy(&fs::read(self.dir().join("console")).unwrap_or_default()).into_owned()
+    }
+
+    /// Kills all processes of the host at once. Unlike a power failure, this loses no cached writes.
+    pub fn kill(&mut self) -> Result<()> {
+        self.lab.command("sh").args(["-c", &format!("kill -KILL {}", self.init)]).run()?;
+        self.wait_until_off()
+    }
+
+    /// Shuts the host down in an orderly way.
+    pub fn shut_down(&mut self) -> Result<()> {
+        // The shutdown may end this command before it returns.
+        self.shell("systemctl poweroff").outcome()?;
+        self.wait_until_off()
+    }
+
+    fn wait_until_off(&mut self) -> Result<()> {
+        let mut nspawn = self.nspawn.take().context("the host is not running")?;
+        wait_until("the host to stop", BOOT_TIMEOUT_SECS, || Ok(!nspawn.is_running()?))
+    }
+
+    /// Returns a command that runs a shell script as root on the host. The script ends at its first failure.
+    pub fn shell(&self, script: &str) -> Command {
+        let mut command = self.lab.command("nsenter");
+        command.words(&format!("--target {} --mount --uts --ipc --net --pid --root --wd", self.init));
+        command.words("env -i HOME=/root PATH=/usr/sbin:/usr/bin DEBIAN_FRONTEND=noninteractive");
+        command.args(["sh", "-ec", script]);
+        command
+    }
+
+    /// Runs a shell script and returns its output without surrounding whitespace.
+    pub fn sh(&self, script: &str) -> Result<String> {
+        Ok(self.shell(script).run().with_context(|| format!("on {}", self.name()))?.trim().to_owned())
+    }
+
+    /// Runs `blockctl` and returns its JSON output.
+    pub fn blockctl(&self, args: &str) -> Result<Value> {
+        Ok(serde_json::from_str(&self.sh(&format!("blockctl --format json {args}"))?)?)
+    }
+
+    /// Copies a file of this machine to `destination`, a path on the running host.
+    pub fn upload(&self, file: &Path, destination: &str) -> Result<()> {
+        let file = File::open(file).with_context(|| format!("cannot open {}", file.display()))?;
+        self.shell(&format!("cat > {destination}")).stdin(file).run().map(drop)
+    }
+
+    /// Installs a package with apt.
+    pub fn install(&self, package: &Path) -> Result<()> {
+        self.upload(package, "/tmp/package.deb")?;
+        self.sh("apt-get install -y /tmp/package.deb; rm /tmp/package.deb").map(drop)
+    }
+
+    /// Returns the end of the logs of blockd and metad, to explain a failure.
+    pub fn logs(&self) -> String {
+        let log = self.sh("journalctl --no-pager --lines 40 --output short-precise -u blockd -u metad");
+        format!("---- {}\n{}\n", self.name(), log.unwrap_or_else(|_| "(not running)".into()))
+    }
+}
+
+impl Drop for Host<'_> {
+    fn drop(&mut self) {
+        if self.nspawn.is_some() {
+            let _ = self.kill();
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Boots Debian hosts in `systemd-nspawn` containers, for tests of installation and of integrations.
+//!
+//! Each [`Host`] runs systemd and sshd, has its own address on the bridge of a [`Lab`], and can be given loop devices
+//! as drives. The hosts share this machine's kernel, and cannot reach any network outside the lab.
+//!
+//! ```no_run
+//! # fn main() -> anyhow::Result<()> {
+//! let lab = hosts::Lab::new()?;
+//! let mut host = lab.host(1, hosts::Release::Debian12)?;
+//! let drive = host.add_drive("SERIAL1")?;
+//! host.boot()?;
+//! host.install(&hosts::package()?)?;
+//! host.sh(&format!("blockctl cluster init --address {}", host.address()))?;
+//! host.sh(&format!("blockctl drive add {drive} --yes"))?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! Everything here needs root, and installs missing programs with `apt-get`. As in [`e2e`], a function fails if a
+//! program that it runs fails.
+//!
+//! # Environment variables
+//!
+//! | Variable | Effect |
+//! | --- | --- |
+//! | `BLOCKD_PACKAGE`, `BLOCKD_NEXT_PACKAGE` | The packages to test. `cargo xtask hosts` builds them and sets both. |
+//! | `BLOCKD_HOSTS_CACHE` | Where root file systems and Ansible are cached, by default `/var/cache/blockd-hosts`. |
+//! | `TMPDIR` | Where the hosts' changed files and their drives are stored. |
+
+#![warn(missing_docs)]
+
+mod ansible;
+mod cache;
+mod host;
+mod lab;
+
+pub use ansible::{Ansible, Play};
+pub use cache::{Release, ansible_program};
+pub use host::Host;
+pub use lab::Lab;
+
+use anyhow::{Context, Result};
+use std::path::PathBuf;
+
+/// Returns the path of the package under test.
+pub fn package() -> Result<PathBuf> {
+    path_in("BLOCKD_PACKAGE")
+}
+
+/// Returns the path of the package of the test-only next version.
+pub fn next_package() -> Result<PathBuf> {
+    path_in("BLOCKD_NEXT_PACKAGE")
+}
+
+fn path_in(variable: &str) -> Result<PathBuf> {
+    let path = std::env::var_os(variable).map(PathBuf::from);
+    path.with_context(|| format!("{variable} is not set; run these tests with `cargo xtask hosts`"))
+}

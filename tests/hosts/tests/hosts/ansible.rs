@@ -1,0 +1,161 @@
+//! The playbooks of `deploy/ansible`.
+
+use crate::guest::Guest;
+use crate::{boot, read, serial, wait_for_cluster, with_logs, write};
+use anyhow::{Result, ensure};
+use e2e::binaries::workspace_root;
+use e2e::{Json, Run, eventually};
+use hosts::{Ansible, Host, Lab, ansible_program};
+use serde_json::{Map, Value, json};
+use std::process::Command;
+use std::time::Duration;
+
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+
+fn inventory(hosts: &[Host]) -> Result<Value> {
+    let entry = |host: &Host| {
+        (host.name(), json!({"ansible_host": host.address(), "blockd_node_drives": host.drives()}))
+    };
+    let hosts: Map<String, Value> = hosts.iter().map(entry).collect();
+    Ok(json!({"blockd": {"hosts": hosts, "vars": {"blockd_package_file": hosts::package()?}}}))
+}
+
+fn names(hosts: &[Host]) -> Vec<String> {
+    hosts.iter().map(Host::name).collect()
+}
+
+#[test]
+#[ignore = "downloads Ansible"]
+fn ansible_lint_reports_nothing() -> Result<()> {
+    // ansible-lint writes into the directory that it checks.
+    let scratch = tempfile::tempdir()?;
+    Command::new("cp").arg("-r").arg(workspace_root().join("deploy/ansible/.")).arg(scratch.path()).run()?;
+    let lint = ansible_program("ansible-lint")?;
+    let path = format!("{}:{}", lint.with_file_name("").display(), std::env::var("PATH")?);
+    let mut lint = Command::new(lint);
+    lint.env("PATH", path).env("ANSIBLE_HOME", scratch.path().join(".ansible")).env("LC_ALL", "C.UTF-8");
+    lint.current_dir(&scratch).stdin(std::process::Stdio::null()).arg("--strict").run().map(drop)
+}
+
+#[test]
+#[ignore = "boots hosts"]
+fn seven_hosts_are_deployed_and_a_node_is_removed_and_added() -> Result<()> {
+    let lab = Lab::new()?;
+    let ansible = Ansible::new(&lab)?;
+    with_logs(boot(&lab, 7)?, |hosts| {
+        let mut inventory = inventory(hosts)?;
+        ensure!(ansible.play("deploy", &inventory, "--check")?.changed_hosts()? == names(hosts));
+        hosts.iter().try_for_each(|host| host.sh("[ ! -e /usr/bin/blockd ]").map(drop))?;
+
+        let first = ansible.play("deploy", &inventory, "-vvv")?;
+        ensure!(first.changed_hosts()? == names(hosts));
+        ensure!(!first.0.to_string().contains("blockd1-"), "the output contains a token");
+        for host in hosts.iter() {
+            ensure!(
+                !host.sh("journalctl --output cat")?.contains("blockd1-"),
+                "the journal contains a token"
+            );
+        }
+        wait_for_cluster(&hosts[6], 7, 7, 5)?;
+        for options in ["", "--check"] {
+            let again = ansible.play("deploy", &inventory, options)?;
+            ensure!(again.changed_hosts()?.is_empty(), "{}", again.0);
+        }
+
+        // Eight chunks put replicas on every node.
+        hosts[0].sh("blockctl volume create data --size 2GiB")?;
+        write(&hosts[0], "data", 1)?;
+        read(&hosts[6], "data", 1)?;
+        hosts[1].kill()?;
+        eventually(60, || write(&hosts[6], "data", 2))?;
+        hosts[1].boot()?;
+        wait_for_cluster(&hosts[1], 7, 7, 5)?;
+
+        // The first host created the cluster, and is a voter.
+        ensure!(hosts[0].blockctl("node show node01")?.uint("replicas")? > 0);
+        ansible.play("remove_node", &inventory, "-e blockd_host=node01 --check")?.changed_hosts()?;
+        wait_for_cluster(&hosts[0], 7, 7, 5)?;
+        ansible.play("remove_node", &inventory, "-e blockd_host=node01")?.changed_hosts()?;
+        wait_for_cluster(&hosts[1], 6, 6, 5)?;
+        read(&hosts[1], "data", 2)?;
+        ensure!(
+            ansible.play("remove_node", &inventory, "-e blockd_host=node01")?.changed_hosts()?.is_empty()
+        );
+
+        // Its drive now has a signature.
+        let checksum = || hosts[0].sh(&format!("cksum {}", hosts[0].drives()[0]));
+        let before = checksum()?;
+        inventory["blockd"]["vars"]["blockd_node_overwrite_serials"] = json!([serial(&hosts[1])]);
+        let refused = ansible.play("add_node", &inventory, "-e blockd_host=node01")?;
+        refused.failed_with("add SERIAL-node01 to blockd_node_overwrite_serials")?;
+        ensure!(checksum()? == before, "the refused drive was changed");
+        inventory["blockd"]["vars"]["blockd_node_overwrite_serials"] = json!([serial(&hosts[0])]);
+        ensure!(
+            ansible.play("add_node", &inventory, "-e blockd_host=node01")?.changed_hosts()? == ["node01"]
+        );
+        wait_for_cluster(&hosts[0], 7, 7, 5)?;
+        read(&hosts[0], "data", 2)
+    })
+}
+
+#[test]
+#[ignore = "boots hosts"]
+fn a_witness_is_deployed_and_no_second_cluster_is_created() -> Result<()> {
+    let lab = Lab::new()?;
+    let ansible = Ansible::new(&lab)?;
+    with_logs(boot(&lab, 3)?, |hosts| {
+        let mut inventory = inventory(hosts)?;
+        inventory["blockd"]["hosts"]["node03"]["blockd_node_witness"] = true.into();
+        inventory["blockd"]["hosts"]["node03"]["blockd_node_drives"] = json!([]);
+        ansible.play("deploy", &inventory, "--limit node01")?.failed_with("Found no member of a cluster")?;
+        ansible.play("deploy", &inventory, "")?.changed_hosts()?;
+        wait_for_cluster(&hosts[2], 2, 2, 3)?;
+        ensure!(ansible.play("deploy", &inventory, "")?.changed_hosts()?.is_empty());
+        ansible.play("remove_node", &inventory, "-e blockd_host=node03")?.changed_hosts()?;
+        ensure!(hosts[0].blockctl("cluster metads")?.strings("metads", "name")? == ["node01", "node02"]);
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "boots hosts"]
+fn an_upgrade_pauses_guests_for_less_than_two_seconds() -> Result<()> {
+    let lab = Lab::new()?;
+    let ansible = Ansible::new(&lab)?;
+    with_logs(boot(&lab, 3)?, |hosts| {
+        let mut inventory = inventory(hosts)?;
+        ansible.play("deploy", &inventory, "")?.changed_hosts()?;
+        wait_for_cluster(&hosts[0], 3, 3, 3)?;
+        let versions = |hosts: &[Host]| {
+            hosts.iter().map(|host| host.sh("dpkg-query -W blockd")).collect::<Result<Vec<_>>>()
+        };
+        let old = versions(hosts)?;
+        inventory["blockd"]["vars"]["blockd_package_file"] = json!(hosts::next_package()?);
+        ensure!(ansible.play("upgrade", &inventory, "--check")?.changed_hosts()? == names(hosts));
+        hosts[2].sh("systemctl stop blockd.socket blockd")?;
+        eventually(30, || hosts[0].sh("blockctl cluster status | grep NODE_DOWN"))?;
+        ansible.play("upgrade", &inventory, "-e blockd_upgrade_timeout=2")?.failed_with("NODE_DOWN")?;
+        ensure!(versions(hosts)? == old, "an unhealthy cluster was upgraded");
+        hosts[2].sh("systemctl start blockd")?;
+        wait_for_cluster(&hosts[0], 3, 3, 3)?;
+
+        let guests = hosts.iter().map(Guest::start).collect::<Result<Vec<_>>>()?;
+        ensure!(hosts[0].blockctl("cluster versions")?.uint("level")? == 1);
+        ensure!(ansible.play("upgrade", &inventory, "")?.changed_hosts()? == names(hosts));
+        eventually(60, || {
+            hosts[0].sh("blockctl events | grep 'Applied the test command of feature level 2'")
+        })?;
+        for host in hosts.iter() {
+            eventually(60, || {
+                host.sh("journalctl -u blockd | grep 'received the test frame of feature level 2'")
+            })?;
+        }
+        let results = guests.into_iter().map(Guest::finish).collect::<Result<Vec<_>>>()?;
+        for guest in &results {
+            eprintln!("{} writes without an error; longest pause: {:?}", guest.writes, guest.longest_gap);
+        }
+        ensure!(ansible.play("upgrade", &inventory, "")?.changed_hosts()?.is_empty());
+        ensure!(results.iter().all(|guest| guest.longest_gap < PAUSE_MAX), "a guest paused for too long");
+        Ok(())
+    })
+}

@@ -1,0 +1,168 @@
+//! The package, installed and used by hand as the installation guide describes.
+
+use crate::{boot, read, uri, wait_for_cluster, with_logs, write};
+use anyhow::{Context, Result, ensure};
+use e2e::{Run, eventually, prerequisites};
+use hosts::{Host, Lab};
+use std::process::Command;
+
+#[test]
+#[ignore = "needs a package"]
+fn lintian_reports_no_errors() -> Result<()> {
+    prerequisites::require(&["lintian"])?;
+    eprint!(
+        "{}",
+        Command::new("lintian").words("--allow-root --fail-on error").arg(hosts::package()?).run()?
+    );
+    Ok(())
+}
+
+#[test]
+#[ignore = "boots hosts"]
+fn three_hosts_form_a_cluster_and_a_killed_host_rejoins() -> Result<()> {
+    let lab = Lab::new()?;
+    with_logs(boot(&lab, 3)?, |hosts| {
+        hosts.iter().try_for_each(|host| host.install(&hosts::package()?))?;
+        let mut printed = hosts[0].sh(&format!("blockctl cluster init --address {}", hosts[0].address()))?;
+        for host in &hosts[1..] {
+            let token = printed.split_whitespace().find(|word| word.starts_with("blockd1-"));
+            host.sh(&format!("blockctl cluster join {}", token.context("no token was printed")?))?;
+            printed = hosts[0].sh("blockctl cluster token")?;
+        }
+        for host in hosts.iter() {
+            host.sh(&format!("blockctl drive add {} --yes", host.drives()[0]))?;
+        }
+        wait_for_cluster(&hosts[2], 3, 3, 3)?;
+        hosts[1].sh("blockctl volume create data --size 64MiB")?;
+        write(&hosts[0], "data", 1)?;
+        read(&hosts[1], "data", 1)?;
+
+        // The first host is the metad leader too.
+        hosts[0].kill()?;
+        eventually(60, || write(&hosts[1], "data", 2))?;
+        hosts[0].boot()?;
+        wait_for_cluster(&hosts[0], 3, 3, 3)?;
+        read(&hosts[0], "data", 2)?;
+        hosts[0].sh("blockctl volume verify data").map(drop)
+    })
+}
+
+#[test]
+#[ignore = "boots hosts"]
+fn the_package_keeps_its_promises_on_debian_12_and_13() -> Result<()> {
+    let lab = Lab::new()?;
+    with_logs(boot(&lab, 2)?, |hosts| {
+        for host in hosts {
+            host.install(&hosts::package()?)?;
+            host.sh("[ $(systemctl is-active metad blockd blockd.socket | grep -c inactive) = 3 ]")?;
+            host.sh("systemd-analyze verify --man=no metad.service blockd.service blockd.socket")?;
+            host.sh("zgrep -q EXAMPLES /usr/share/man/man1/blockctl-volume-create.1.gz")?;
+            host.sh(&format!("blockctl cluster init --address {}", host.address()))?;
+            host.sh(&format!("blockctl drive add {} --yes", host.drives()[0]))?;
+            host.sh("blockctl volume create data --size 64MiB")?;
+            write(host, "data", 1)?;
+            check_confinement(host)?;
+            check_restarts(host)?;
+            check_shutdown_order(host)?;
+            check_purge(host)?;
+        }
+        Ok(())
+    })
+}
+
+fn main_pid(host: &Host, unit: &str) -> Result<String> {
+    host.sh(&format!("systemctl show --value --property MainPID {unit}"))
+}
+
+fn check_confinement(host: &Host) -> Result<()> {
+    let blockd = main_pid(host, "blockd")?;
+    let as_blockd = |script: &str| {
+        let enter = format!("nsenter --target {blockd} --mount setpriv --bounding-set -all,+ipc_lock");
+        Ok::<_, anyhow::Error>(host.shell(&format!("{enter} {script}")).outcome()?.status.success())
+    };
+    ensure!(as_blockd("cat /var/lib/blockd/credential.pem /proc/1/stat")?);
+    let through_proc = format!("cat /proc/{}/root/var/lib/metad/credential.pem", main_pid(host, "metad")?);
+    for script in
+        ["cat /var/lib/metad/credential.pem", &through_proc, "ls /run/metad/admin.sock", "touch /etc/x"]
+    {
+        host.sh(script)?;
+        ensure!(!as_blockd(script)?, "blockd can run `{script}`");
+    }
+
+    let query = |groups: &str| {
+        host.shell(&format!("setpriv --reuid nobody --regid nogroup {groups} qemu-img info {}", uri("data")))
+    };
+    query("--clear-groups").outcome()?.exit_code(1)?.mentions(&["Permission denied"])?;
+    query("--groups $(getent group blockd | cut -d: -f3)").run().map(drop)
+}
+
+/// systemd replaces a daemon that hangs, and an upgrade replaces both. The NBD socket stays the same throughout.
+fn check_restarts(host: &Host) -> Result<()> {
+    let socket = || {
+        host.sh(
+            "systemctl show --value --property InvocationID blockd.socket; stat -c %i /run/blockd/nbd.sock",
+        )
+    };
+    let pids = || Ok::<_, anyhow::Error>([main_pid(host, "metad")?, main_pid(host, "blockd")?]);
+    let wait_for_new = |old: [String; 2]| {
+        eventually(90, || {
+            let new = pids()?;
+            ensure!(new.iter().all(|pid| pid != "0" && !old.contains(pid)), "{old:?} became {new:?}");
+            host.sh("systemctl is-active metad && systemctl is-active blockd")
+        })?;
+        eventually(60, || read(host, "data", 1))
+    };
+    let first_socket = socket()?;
+
+    let old = pids()?;
+    host.sh(&format!("kill -STOP {} {}", old[0], old[1]))?;
+    wait_for_new(old)?;
+
+    let old = pids()?;
+    host.upload(&hosts::package()?, "/tmp/same.deb")?;
+    host.sh("dpkg --install /tmp/same.deb")?;
+    wait_for_new(old)?;
+    ensure!(socket()? == first_socket, "the NBD socket was closed");
+    Ok(())
+}
+
+/// A unit with the name of Proxmox VE's, and no dependencies, writes to a volume while it is being stopped.
+fn check_shutdown_order(host: &mut Host) -> Result<()> {
+    host.sh(&format!(
+        "cat > /etc/systemd/system/pve-guests.service <<END
+[Service]
+RemainAfterExit=yes
+ExecStart=true
+ExecStop=sleep 2
+ExecStop=qemu-io -f raw -c 'write -P 3 0 8M' {}
+END
+        systemctl start pve-guests",
+        uri("data")
+    ))?;
+    host.shut_down()?;
+    host.boot()?;
+    eventually(60, || read(host, "data", 3))?;
+    let log = host.sh("journalctl --boot -1 --output cat _PID=1 | grep ^Stop | tail -n 100")?;
+    let order = ["Stopped pve-guests", "Stopping blockd.service", "Stopped blockd.service", "Stopping metad"];
+    let mut rest = log.as_str();
+    for step in order.into_iter().chain(["Stopped metad", "Stopping lab-network"]) {
+        rest = rest.split_once(step).with_context(|| format!("`{step}` is out of order in:\n{log}"))?.1;
+    }
+    Ok(())
+}
+
+fn check_purge(host: &Host) -> Result<()> {
+    let checksum = || host.sh(&format!("cksum {}", host.drives()[0]));
+    // blockd writes to the drive when it stops.
+    host.sh("systemctl stop blockd.socket blockd")?;
+    let before = checksum()?;
+    host.sh("apt-get purge -y blockd")?;
+    host.sh("[ ! -e /usr/bin/blockd ] && [ ! -e /run/metad/admin.sock ] && ! systemctl is-active metad")?;
+    ensure!(checksum()? == before, "the purge changed the drive");
+    host.install(&hosts::package()?)?;
+    eventually(60, || read(host, "data", 3))?;
+
+    host.sh("apt-get remove -y blockd; [ ! -e /run/blockd/nbd.sock ] && ! systemctl is-active blockd")?;
+    host.install(&hosts::package()?)?;
+    eventually(60, || read(host, "data", 3))
+}
