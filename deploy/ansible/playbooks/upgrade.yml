@@ -1,0 +1,9 @@
+---
+- name: Upgrade one node at a time
+  hosts: blockd
+  become: true
+  gather_facts: false
+  serial: 1
+  any_errors_fatal: true
+  roles:
+    - blockd.cluster.blockd_upgrade

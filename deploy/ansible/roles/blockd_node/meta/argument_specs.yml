@@ -1,0 +1,42 @@
+---
+argument_specs:
+  main:
+    short_description: Make a host a node of the cluster, and add its drives
+    description: The inventory group `blockd` must contain all hosts of the cluster, and no others.
+    options:
+      blockd_node_cluster_name:
+        description: Name of the cluster, used when it is created.
+        type: str
+        default: blockd
+      blockd_node_name:
+        description: Name of the node, by default its inventory name. It cannot change after the node has joined.
+        type: str
+      blockd_node_address:
+        description: IP address or host name at which other hosts reach this one, by default ansible_host.
+        type: str
+      blockd_node_storage_address:
+        description: Address for replication, if it differs.
+        type: str
+        default: ""
+      blockd_node_zone:
+        description: Failure domain that contains the node, such as a rack.
+        type: str
+        default: ""
+      blockd_node_witness:
+        description: Run only metad, as the third vote of a cluster with two data nodes.
+        type: bool
+        default: false
+      blockd_node_drives:
+        description: Block devices to format and add. Removing a device from the list does not remove the drive.
+        type: list
+        elements: path
+        default: []
+      blockd_node_overwrite_serials:
+        description: Serial numbers of those blockd_node_drives that may be formatted although they hold data.
+        type: list
+        elements: str
+        default: []
+      blockd_node_may_create_cluster:
+        description: Create the cluster if no host of the group is a member. The playbook add_node turns this off.
+        type: bool
+        default: true

@@ -1,0 +1,3 @@
+---
+blockd_package_version: "{{ (blockd_package_file | basename).split('_')[1] }}"
+blockd_package_copy: /var/cache/apt/archives/{{ blockd_package_file | basename }}

@@ -1,0 +1,60 @@
+---
+- name: Check the package and the host
+  ansible.builtin.import_role:
+    name: blockd.cluster.blockd_package
+    tasks_from: check
+
+- name: Check that a single member is being upgraded
+  ansible.builtin.assert:
+    that:
+      - ansible_play_batch | length == 1
+      - blockd_package_host.member
+    fail_msg: "The host must be in the cluster, and the play must have `serial: 1`."
+    quiet: true
+
+- name: Upgrade the node
+  when: blockd_package_host.version != blockd_package_version
+  block:
+    - name: Wait until the cluster is healthy and the node can be stopped
+      blockd.cluster.health:
+        accept: "{{ blockd_upgrade_accept }}"
+        ok_to_stop: >-
+          {{ blockd_upgrade_node if blockd_package_host.has_node and not blockd_upgrade_allow_interruption | bool else '' }}
+        timeout: "{{ blockd_upgrade_timeout }}"
+
+    - name: Restart the node with the new version
+      block:
+        - name: Turn maintenance on
+          ansible.builtin.command:
+            argv: [blockctl, node, maintenance, "on", "{{ blockd_upgrade_node }}"]
+          changed_when: true
+          when: blockd_package_host.has_node
+
+        # The package restarts metad and then blockd, and keeps the NBD socket open.
+        - name: Install the new package
+          ansible.builtin.import_role:
+            name: blockd.cluster.blockd_package
+            tasks_from: install
+
+        - name: Check that no daemon still runs the old program
+          ansible.builtin.command:
+            argv:
+              - sh
+              - -ec
+              - '[ "/proc/$(systemctl show --value --property MainPID "$0")/exe" -ef "/usr/bin/$0" ]'
+              - "{{ item }}"
+          loop: "{{ ['metad'] + (['blockd'] if blockd_package_host.has_node else []) }}"
+          changed_when: false
+
+      # After a failure too, so that the cluster rebuilds the replicas of a node that stays down.
+      always:
+        - name: Turn maintenance off
+          ansible.builtin.command:
+            argv: [blockctl, node, maintenance, "off", "{{ blockd_upgrade_node }}"]
+          changed_when: true
+          when: blockd_package_host.has_node
+
+- name: Wait until the cluster is healthy
+  blockd.cluster.health:
+    accept: "{{ blockd_upgrade_accept }}"
+    timeout: "{{ blockd_upgrade_timeout }}"
