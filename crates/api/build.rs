@@ -6,6 +6,7 @@ const FILES: &[&str] = &[
     "blockd/error.proto",
     "blockd/node.proto",
     "blockd/cluster.proto",
+    "blockd/access.proto",
     "blockd/raft.proto",
     "blockd/admin.proto",
 ];

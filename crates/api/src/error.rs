@@ -38,6 +38,13 @@ pub fn not_leader(leader: Option<String>) -> Status {
     )
 }
 
+/// Returns the innermost message of a transport error, such as "Connection refused".
+#[must_use]
+pub fn root_cause(status: &Status) -> String {
+    let sources = std::iter::successors(std::error::Error::source(status), |&error| error.source());
+    sources.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
+}
+
 /// Error code of [`not_leader`].
 pub const NOT_LEADER: u32 = 1901;
 

@@ -6,15 +6,22 @@
 //! | File | Caller and server | Purpose |
 //! | --- | --- | --- |
 //! | `cluster.proto` | blockctl to metad | Cluster, node, drive, volume and snapshot management |
+//! | `access.proto` | blockctl and daemons to metad | Creating or joining a cluster, and renewing certificates |
 //! | `admin.proto` | blockctl to blockd | Status, drives and shutdown of one node |
 //! | `node.proto` | blockd to metad | Registration, and `proto::control` messages as opaque bytes |
 //! | `raft.proto` | metad to metad | openraft's messages as opaque bytes |
 //! | `error.proto` | all | Structured errors, see [`error`] |
+//!
+//! [`tls`] connects to metad, [`enroll`] obtains a certificate, and [`listener`] protects a server from hostile
+//! connections.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
 pub mod dry_run;
+pub mod enroll;
 pub mod error;
+pub mod listener;
+pub mod tls;
 
 /// Generated messages, clients and servers of the `blockd.v1` package.
 #[allow(missing_docs, clippy::all, clippy::pedantic, clippy::restriction, reason = "generated code")]

@@ -6,7 +6,7 @@
 use crate::error::{CliError, Result};
 use crate::output::{Output, list, text_if};
 use api::dry_run;
-use client::control::{Control, Rpc, RpcResult, call_once};
+use client::control::{Control, LocalRpc, Rpc, RpcResult, call_local};
 use std::io;
 use std::path::Path;
 use std::time::Duration;
@@ -50,18 +50,18 @@ impl Change {
         Ok(self.control.call(request, marked).await?)
     }
 
-    /// Like [`Change::send`], but makes a single attempt at the metad at `address`.
-    pub async fn send_once<R, T>(
+    /// Like [`Change::send`], but makes a single attempt at the metad whose local socket is `socket`.
+    pub async fn send_local<R, T>(
         &self,
-        address: &str,
+        socket: &str,
         timeout: Duration,
         request: R,
-        method: impl AsyncFnOnce(&mut Rpc, Request<R>) -> RpcResult<T>,
+        method: impl AsyncFnOnce(&mut LocalRpc, Request<R>) -> RpcResult<T>,
     ) -> Result<Option<T>> {
-        let marked = async |rpc: &mut Rpc, request: R| {
+        let marked = async |rpc: &mut LocalRpc, request: R| {
             dry_run::outcome(method(rpc, dry_run::request(request, self.dry_run)).await)
         };
-        Ok(call_once(address, timeout, request, marked).await?)
+        Ok(call_local(socket, timeout, request, marked).await?)
     }
 
     /// Adds to `error` the items that a command with several items had completed before it failed.

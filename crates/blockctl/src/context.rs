@@ -5,7 +5,8 @@ use crate::change::Change;
 use crate::dev::DevCluster;
 use crate::error::{CliError, Result, exit};
 use crate::output::{Format, Output};
-use client::control::{Control, DEFAULT_TIMEOUT};
+use client::control::{Control, DEFAULT_TIMEOUT, is_socket};
+use client::discovery::{LOCAL_SOCKET, discover};
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
@@ -16,10 +17,14 @@ pub struct Context {
     /// Use the development cluster in this directory (see `blockctl dev up`).
     #[arg(long, global = true, conflicts_with = "endpoint")]
     pub dir: Option<PathBuf>,
-    /// Addresses of the cluster's metads, separated by commas. One is enough to find the leader
-    /// [default: the environment variable `BLOCKD_ENDPOINT`, or else 127.0.0.1:7400]
+    /// Addresses of the cluster's metads, separated by commas, or the absolute path of a metad's socket
+    /// [default: /run/metad/admin.sock, or else `BLOCKD_ENDPOINT`, or else those in the configuration file]
     #[arg(long, global = true, value_name = "HOST:PORT", value_delimiter = ',')]
     endpoint: Vec<String>,
+    /// Configuration file from `user create`, for use outside the cluster
+    /// [default: `BLOCKD_CONFIG`, or else blockctl.toml in ~/.config/blockd or /etc/blockd]
+    #[arg(long, global = true, value_name = "FILE", conflicts_with = "dir")]
+    config: Option<PathBuf>,
     /// Format of results, and of errors on standard error.
     #[arg(long, global = true, value_enum, default_value_t)]
     pub format: Format,
@@ -37,22 +42,34 @@ impl Context {
         Ok(self.dir.as_deref().map(DevCluster::new).transpose()?)
     }
 
-    /// Returns the addresses of the metads.
-    pub fn endpoints(&self) -> Result<Vec<String>> {
-        match self.dev_cluster()? {
-            Some(cluster) => Ok(cluster.endpoints()?),
-            None if !self.endpoint.is_empty() => Ok(self.endpoint.clone()),
-            // With clap's `env`, the variable would count as `--endpoint` and conflict with `--dir`.
-            None => {
-                let variable = std::env::var("BLOCKD_ENDPOINT").ok().filter(|value| !value.is_empty());
-                Ok(variable.as_deref().unwrap_or("127.0.0.1:7400").split(',').map(String::from).collect())
-            }
+    /// Returns the endpoints that the command line names.
+    fn endpoints(&self) -> Result<Vec<String>> {
+        self.dev_cluster()?.map_or_else(|| Ok(self.endpoint.clone()), |cluster| Ok(cluster.sockets()?))
+    }
+
+    /// Returns the socket of the metad on this host. In a development cluster, that is the first metad.
+    pub fn local_socket(&self) -> Result<String> {
+        match self.endpoints()?.into_iter().next() {
+            Some(socket) if is_socket(&socket) => Ok(socket),
+            None if self.config.is_none() => Ok(LOCAL_SOCKET.into()),
+            _ => Err(CliError::usage(
+                "this command works only through a metad's local socket",
+                "run it as root on that metad's host, without --endpoint and --config",
+            )),
         }
     }
 
     /// Returns a client for the cluster's control plane.
     pub fn control(&self) -> Result<Control> {
-        Ok(Control::new(self.endpoints()?, DEFAULT_TIMEOUT)?)
+        Ok(match self.dir {
+            Some(_) => Control::new(self.endpoints()?, DEFAULT_TIMEOUT)?,
+            None => discover(&self.endpoint, self.config.as_deref(), DEFAULT_TIMEOUT)?,
+        })
+    }
+
+    /// Like [`Context::change`], for requests to the metad at [`Context::local_socket`].
+    pub fn local_change(&self, action: &str) -> Result<Change> {
+        Ok(Change::new(Control::new(vec![self.local_socket()?], DEFAULT_TIMEOUT)?, action, self.dry_run))
     }
 
     /// Begins a change that metad carries out. `action` completes the sentence "Would ...".

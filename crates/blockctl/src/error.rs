@@ -4,6 +4,7 @@
 
 use crate::output::{Format, list, text_if};
 use client::control::ControlError;
+use client::discovery::LOCAL_SOCKET;
 use serde_json::json;
 use std::fmt;
 use std::io::ErrorKind;
@@ -125,7 +126,7 @@ impl From<ControlError> for CliError {
             ControlError::Unreachable { endpoints, cause } => {
                 CliError::new(1900, exit::UNREACHABLE, format!("cannot reach a metad leader at {endpoints}"))
                     .cause(cause)
-                    .fix("start the metads, and check --endpoint, BLOCKD_ENDPOINT or --dir and the network")
+                    .fix("start the metads, and check the addresses, the network and the client certificate")
             }
             ControlError::NoQuorum { reachable, unreachable, outcome_unknown } => {
                 let (up, all) = (reachable.len(), reachable.len() + unreachable.len());
@@ -148,6 +149,18 @@ impl From<ControlError> for CliError {
                     .cause(cause)
                     .fix("check whether the change took effect, and run the command again if it did not")
             }
+            ControlError::NoCredential(_) => CliError::new(2100, exit::PERMISSION, error.to_string())
+                .cause("no configuration file was found")
+                .fix("on a host of the cluster, run `blockctl user create`, and pass its blockctl.toml to --config"),
+            ControlError::NotConfigured { denied: true } => {
+                CliError::new(1912, exit::PERMISSION, format!("permission denied for {LOCAL_SOCKET}"))
+                    .fix("run the command as root, or use --config with the files of `blockctl user create`")
+            }
+            ControlError::NotConfigured { denied: false } => CliError::new(2105, exit::UNREACHABLE, error.to_string())
+                .cause("no metad is running on this host, and no configuration file was found")
+                .fix("start metad, run `blockctl cluster init` or `cluster join`, or use --config"),
+            ControlError::InvalidFile { .. } => CliError::new(2107, exit::FAILURE, error.to_string())
+                .fix("check the path and the permissions, or write new files with `blockctl user create`"),
             ControlError::InvalidEndpoint(_) => {
                 CliError::usage(error.to_string(), "use an address such as --endpoint 127.0.0.1:7400")
             }

@@ -35,8 +35,8 @@ pub struct Config {
     pub name: Option<String>,
     /// Failure domain that contains the node, such as a rack. Empty if there is none.
     pub zone: String,
-    /// Join token printed by `blockctl cluster init`. It is needed only for the first start.
-    pub token: String,
+    /// Further host names and IP addresses for the certificate, by which NBD clients reach this node.
+    pub certificate_names: Vec<String>,
     /// Directory for the node's identity and other small state files.
     pub state_dir: PathBuf,
     /// Listen address for other nodes. With port 0 the kernel picks a port, which is stored in
@@ -52,7 +52,7 @@ pub struct Config {
     pub admin_socket: PathBuf,
     /// Optional TCP listen address for `/metrics` and `/healthz`.
     pub admin_address: Option<SocketAddr>,
-    /// Addresses of the metads, as `host:port`.
+    /// Addresses of the metads, as `host:port`, in addition to those that the node has learned.
     pub metad: Vec<String>,
     /// File with further metad addresses. It is read again on SIGHUP and when a metad cannot be reached.
     pub metad_file: Option<PathBuf>,
@@ -62,8 +62,6 @@ pub struct Config {
     pub drive_timeout_secs: u32,
     /// The rate at which each drive discards freed space, in MiB per second. 0 disables discards.
     pub discard_mib_per_sec: u32,
-    /// Allows listening on addresses other than loopback, although traffic is not encrypted.
-    pub insecure_network: bool,
     /// Log filter, such as `info` or `info,node=debug`.
     pub log: String,
     /// Output format of the log.
@@ -77,7 +75,7 @@ impl Default for Config {
             name: None,
             cluster: None,
             zone: String::new(),
-            token: String::new(),
+            certificate_names: Vec::new(),
             state_dir: "/var/lib/blockd".into(),
             data_address: SocketAddr::from(([127, 0, 0, 1], 0)),
             nbd_socket: "/run/blockd/nbd.sock".into(),
@@ -91,7 +89,6 @@ impl Default for Config {
             // Twice the kernel's own timeout, so that a controller reset can succeed first.
             drive_timeout_secs: 60,
             discard_mib_per_sec: 256,
-            insecure_network: false,
             log: "info".into(),
             log_format: LogFormat::Logfmt,
         }
@@ -139,9 +136,6 @@ impl Config {
                 return Err(format!("{key}: must be 1 to {NAME_MAX} ASCII letters, digits, '-', '_' or '.'"));
             }
         }
-        config::check_listen_address("data_address", Some(self.data_address), self.insecure_network)?;
-        config::check_listen_address("nbd_tcp", self.nbd_tcp, self.insecure_network)?;
-        config::check_listen_address("admin_address", self.admin_address, self.insecure_network)?;
         if self.data_address.ip().is_unspecified() {
             return Err(format!(
                 "data_address: {} is a wildcard address, which other nodes cannot connect to. Use this \
@@ -155,9 +149,6 @@ impl Config {
             if len > SOCKET_PATH_MAX {
                 return Err(format!("{key}: the path has {len} bytes, but the limit is {SOCKET_PATH_MAX}"));
             }
-        }
-        if self.metad.is_empty() && self.metad_file.is_none() {
-            return Err("metad: no metad address is set. Set metad = [\"host:port\"] or metad_file".into());
         }
         config::check_endpoints("metad", &self.metad)?;
         let drives: Vec<PathBuf> = self.drives.iter().map(|drive| base.join(drive)).collect();
@@ -253,26 +244,14 @@ mod tests {
     }
 
     #[test]
-    fn non_loopback_addresses_require_insecure_network() {
-        let e = parse("metad = ['a:1']\ndata_address = '10.0.0.1:7420'").unwrap_err();
-        assert!(e.contains("data_address: 10.0.0.1:7420 is not a loopback address"), "{e}");
-        assert!(parse("metad = ['a:1']\nnbd_tcp = '0.0.0.0:10809'").is_err());
-        assert!(parse("metad = ['a:1']\ndata_address = '10.0.0.1:7420'\ninsecure_network = true").is_ok());
-    }
-
-    #[test]
     fn invalid_values_are_reported_with_their_key() {
         for (text, want) in [
-            ("", "metad: no metad"),
             ("metad = ['a']", "metad: \"a\" is not host:port"),
             (
-                "metad = ['a:1']\ndata_address = '0.0.0.0:7420'\ninsecure_network = true",
+                "metad = ['a:1']\ndata_address = '0.0.0.0:7420'",
                 "data_address: 0.0.0.0:7420 is a wildcard address",
             ),
-            (
-                "metad = ['a:1']\ndata_address = '[::]:0'\ninsecure_network = true",
-                "data_address: [::]:0 is a wildcard",
-            ),
+            ("metad = ['a:1']\ndata_address = '[::]:0'", "data_address: [::]:0 is a wildcard"),
             ("metad = ['a:1']\nnode_id = 0", "node_id: must be at least 1"),
             ("metad = ['a:1']\nnbd_clients = 0", "nbd_clients: must be at least 1"),
             ("metad = ['a:1']\nname = 'a b'", "name: must be 1 to 128 ASCII"),

@@ -7,6 +7,7 @@
 use crate::config::{Config, format_cluster};
 use crate::control::ToShard;
 use crate::control::admin::NodeInfo;
+use crate::control::enrollment::{self, Hosts};
 use crate::control::member::Member;
 use crate::control::metad_client::{CallError, MetadClient};
 use crate::control::search::Search;
@@ -23,7 +24,8 @@ use anyhow::{Context, bail};
 use api::v1::RegisterRequest;
 use daemon::logging::FilterHandle;
 use node::NodeParams;
-use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
+use pki::{Credential, Subject};
+use proto::{DriveId, ProcessNumber};
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
@@ -66,10 +68,9 @@ pub fn run<C: StateMachine>(
     let mut state = StateDir::open(&config.state_dir).context("cannot open state_dir")?;
     let data = bind_data(config, &state)?;
     let runtime = thread::runtime().context("cannot start the control thread")?;
-    let metad = MetadClient::new(config.metad.clone(), config.metad_file.clone());
-    metad.set_members(state.metads()?);
-    let request = registration(config, &state, &data)?;
-    let (identity, request) = identify(config, &mut state, &runtime, &metad, request)?;
+    let request = registration(config, &data);
+    let hosts = Hosts::new(config, &request);
+    let (identity, request, metad) = identify(config, &mut state, &runtime, request, &hosts)?;
     let state = Arc::new(state);
     let listeners = bind_listeners(config, &state)?;
     tracing::info!(
@@ -83,6 +84,7 @@ pub fn run<C: StateMachine>(
     let (mailbox, wake) = Mailbox::new().context("cannot create an eventfd")?;
     let to_shard = mailbox.sender();
     let member = Arc::new(Member::new(metad, request, state.clone(), to_shard.clone()));
+    runtime.spawn(enrollment::keep_renewed(member.clone(), hosts));
     let (to_control, from_shard) = mpsc::unbounded_channel();
     let machine = new_machine(NodeParams {
         cluster: identity.cluster,
@@ -193,29 +195,18 @@ fn bind_listeners(config: &Config, state: &StateDir) -> anyhow::Result<Listeners
     })
 }
 
-/// Builds the registration request, without node id, cluster id and process number. On the first start,
-/// this creates the random key that identifies the state directory.
-fn registration(config: &Config, state: &StateDir, data: &DataListener) -> anyhow::Result<RegisterRequest> {
-    let key = match state.read("join")? {
-        Some(text) => u128::from_str_radix(text.trim(), 16).context("the file state_dir/join is corrupt")?,
-        None => {
-            let key = daemon::random_u128()?;
-            state.write("join", &format!("{key:032x}\n"))?;
-            key
-        }
-    };
-    Ok(RegisterRequest {
+/// Builds the registration request, without node id, cluster id and process number.
+fn registration(config: &Config, data: &DataListener) -> RegisterRequest {
+    RegisterRequest {
         node: 0,
         cluster: Vec::new(),
         name: config.name.clone().or_else(host_name).unwrap_or_default(),
         zone: config.zone.clone(),
         data_address: data.address.to_string(),
-        identity: key.to_be_bytes().to_vec(),
-        token: config.token.clone(),
         process: 0,
         drives: Vec::new(),
         control_version: proto::control::CONTROL_VERSION,
-    })
+    }
 }
 
 fn host_name() -> Option<String> {
@@ -224,40 +215,52 @@ fn host_name() -> Option<String> {
     (!short.is_empty()).then_some(short)
 }
 
-/// Determines the node id, cluster id and process number and adds them to `request`. A new node joins the
-/// cluster first, which blocks until metad responds.
+/// Determines the node id, cluster id and process number and adds them to `request`, and creates the client for
+/// metad. A new node joins the cluster first, which blocks until it has a token and metad responds.
 fn identify(
     config: &Config,
     state: &mut StateDir,
     runtime: &tokio::runtime::Runtime,
-    metad: &MetadClient,
     mut request: RegisterRequest,
-) -> anyhow::Result<(Identity, RegisterRequest)> {
-    let identity = match state.identity(config.node_id, config.cluster)? {
-        Some(identity) => identity,
+    hosts: &Hosts,
+) -> anyhow::Result<(Identity, RegisterRequest, MetadClient)> {
+    let known = state.identity(config.node_id, config.cluster)?;
+    let stored = Credential::load(&state.path().join(api::enroll::CREDENTIAL_FILE))?;
+    let is_new = known.is_none() || stored.is_none();
+    let credential = match stored {
+        Some(credential) => credential,
         None => {
-            tracing::info!("this node is not in a cluster yet; joining");
-            request.node = config.node_id.map_or(0, |n| n.0);
-            request.cluster = config.cluster.map(|c| c.0.to_be_bytes().to_vec()).unwrap_or_default();
-            let response = join(runtime, metad, &request)?;
-            let cluster = <[u8; 16]>::try_from(response.cluster.as_slice())
-                .ok()
-                .context("metad's response has no cluster id")?;
-            // A reinstalled host continues where its predecessor stopped. The predecessor's record of drive
-            // failures is lost, so every drive may have lost unflushed writes.
-            state.continue_after(ProcessNumber(response.process))?;
-            for known in &response.drives {
-                state.set_failed(&DriveId(known.drive).to_string())?;
-                state.set_drive(DriveId(known.drive), Path::new(&known.path))?;
-            }
-            Identity { cluster: ClusterId(u128::from_be_bytes(cluster)), node: NodeId(response.node) }
+            request.node = known.as_ref().map(|known| known.node).or(config.node_id).map_or(0, |node| node.0);
+            let cluster = known.as_ref().map(|known| known.cluster).or(config.cluster);
+            request.cluster = cluster.map(|cluster| cluster.0.to_be_bytes().to_vec()).unwrap_or_default();
+            runtime.block_on(enrollment::enroll(state, &request, hosts))?
         }
     };
-    state.set_identity(&identity)?;
-    request.process = state.process.0;
+    let identity = match *credential.identity() {
+        pki::Identity { cluster, subject: Subject::Node(node) }
+            if known.is_none_or(|k| k == Identity { cluster, node }) =>
+        {
+            Identity { cluster, node }
+        }
+        ref other => bail!("the credential in state_dir is that of {other}, not of this node"),
+    };
     request.node = identity.node.0;
     request.cluster = identity.cluster.0.to_be_bytes().to_vec();
-    Ok((identity, request))
+    let metad = MetadClient::new(config.metad.clone(), config.metad_file.clone(), pki::Tls::new(credential)?);
+    metad.set_members(state.metads()?);
+    if is_new {
+        let response = join(runtime, &metad, &request)?;
+        // A reinstalled host continues where its predecessor stopped. The predecessor's record of drive
+        // failures is lost, so every drive may have lost unflushed writes.
+        state.continue_after(ProcessNumber(response.process))?;
+        for known in &response.drives {
+            state.set_failed(&DriveId(known.drive).to_string())?;
+            state.set_drive(DriveId(known.drive), Path::new(&known.path))?;
+        }
+    }
+    state.set_identity(&identity)?;
+    request.process = state.process.0;
+    Ok((identity, request, metad))
 }
 
 /// Registers a new node, retrying until a metad responds. Periodically logs the addresses tried and their
@@ -284,8 +287,7 @@ fn join(
                 waited_s,
                 tried,
                 "still waiting to join the cluster: no metad leader is reachable. Check that the metads \
-                 are running, that `metad` in the configuration lists them, and that `blockctl cluster \
-                 init` was run"
+                 are running"
             );
         }
         std::thread::sleep(Duration::from_millis(200));

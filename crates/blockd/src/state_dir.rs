@@ -79,6 +79,12 @@ pub struct StateDir {
 }
 
 impl StateDir {
+    /// Returns the path of the directory.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Returns the space of the directory's file system, if it reports any.
     #[must_use]
     pub fn space(&self) -> Option<FileSystemSpace> {

@@ -3,7 +3,7 @@
 //! To run it against a development cluster:
 //!
 //!     blockctl --dir /tmp/dev dev up
-//!     cargo run -p client --example quick_start -- $(head -1 /tmp/dev/metad.addrs) /tmp/dev/n1/nbd.sock
+//!     cargo run -p client --example quick_start -- /tmp/dev/m1/admin.sock /tmp/dev/n1/nbd.sock
 
 use client::control::{Control, DEFAULT_TIMEOUT, Rpc, request_id};
 use client::nbd_client::{Client, Settings};
@@ -14,7 +14,7 @@ use client::v1;
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut args = std::env::args().skip(1);
     let (Some(metad), Some(socket)) = (args.next(), args.next()) else {
-        return Err("usage: quick_start METAD_HOST:PORT NBD_SOCKET".into());
+        return Err("usage: quick_start METAD_SOCKET NBD_SOCKET".into());
     };
     let control = Control::new(vec![metad], DEFAULT_TIMEOUT)?;
 

@@ -4,14 +4,22 @@
 //! the leader, and retries until a timeout expires. Retries are safe because a request that changes state
 //! carries a [`request_id`], and metad returns the cached response when it sees an ID again.
 //!
+//! An endpoint is either `HOST:PORT`, which needs a client certificate, or the absolute path of a metad's local
+//! socket. On its socket, a metad forwards requests to the leader instead of redirecting.
+//!
 //! [`ControlError`] distinguishes a request that was refused, one that reached no leader, and one whose
 //! outcome is unknown. If no leader responds for two seconds, the client asks all metads for their state, and
 //! stops waiting if they cannot form a quorum.
 
 use crate::survey::Survey;
+use api::error::root_cause;
+use api::tls::Security;
 use api::v1::ErrorDetail;
 use api::v1::cluster_service_client::ClusterServiceClient;
+use api::v1::local_service_client::LocalServiceClient;
+use pki::Tls;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -20,7 +28,7 @@ use tonic::{Code, Response, Status};
 
 /// A timeout for [`Control::new`] that leaves ample time for a leader election.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+const KEEPALIVE: Duration = Duration::from_secs(15);
 /// The timeout of one attempt at one metad.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -74,7 +82,27 @@ pub enum ControlError {
     /// The given address does not have the form `HOST:PORT`.
     #[error("invalid address \"{0}\": expected HOST:PORT")]
     InvalidEndpoint(String),
+    /// The given address can be reached only with a client certificate, and there is none.
+    #[error("a client certificate is required to connect to {0}")]
+    NoCredential(String),
+    /// There is neither a local metad nor a configuration file.
+    #[error("cannot find a cluster")]
+    NotConfigured {
+        /// Whether a local metad exists, but this process may not use its socket.
+        denied: bool,
+    },
+    /// The configuration file or a credential is unreadable or invalid.
+    #[error("cannot use {}: {cause}", path.display())]
+    InvalidFile {
+        /// The file, or the directory of the credential.
+        path: PathBuf,
+        /// What is wrong with it.
+        cause: String,
+    },
 }
+
+/// The generated gRPC client for the calls that give a metad its cluster. Pass its methods to [`call_local`].
+pub type LocalRpc = LocalServiceClient<Channel>;
 
 /// The generated gRPC client for one metad. Pass its methods to [`Control::call`].
 pub type Rpc = ClusterServiceClient<Channel>;
@@ -104,10 +132,20 @@ struct Directory {
 /// A client for a cluster's metads. It connects lazily, and concurrent requests can share it.
 pub struct Control {
     directory: Mutex<Directory>,
+    tls: Option<Tls>,
     timeout: Duration,
 }
 
 impl Control {
+    /// Creates a client for the local sockets of metads that retries each request for `timeout`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an endpoint is not an absolute path.
+    pub fn new(sockets: Vec<String>, timeout: Duration) -> Result<Control, ControlError> {
+        Control::build(sockets, None, timeout)
+    }
+
     /// Creates a client for the metads at `endpoints` (`HOST:PORT`) that retries each request for `timeout`.
     ///
     /// The list need not be complete, because the client learns the leader's address from any metad.
@@ -115,18 +153,32 @@ impl Control {
     /// # Errors
     ///
     /// Returns [`ControlError::InvalidEndpoint`] if an address is malformed.
-    pub fn new(endpoints: Vec<String>, timeout: Duration) -> Result<Control, ControlError> {
-        if let Some(invalid) = endpoints.iter().find(|endpoint| !is_endpoint(endpoint)) {
-            return Err(ControlError::InvalidEndpoint(invalid.clone()));
+    pub fn with_tls(endpoints: Vec<String>, tls: Tls, timeout: Duration) -> Result<Control, ControlError> {
+        Control::build(endpoints, Some(tls), timeout)
+    }
+
+    fn build(endpoints: Vec<String>, tls: Option<Tls>, timeout: Duration) -> Result<Control, ControlError> {
+        for endpoint in endpoints.iter().filter(|endpoint| !is_socket(endpoint)) {
+            if !is_endpoint(endpoint) {
+                return Err(ControlError::InvalidEndpoint(endpoint.clone()));
+            } else if tls.is_none() {
+                return Err(ControlError::NoCredential(endpoint.clone()));
+            }
         }
         let directory = Mutex::new(Directory { endpoints, channels: BTreeMap::new(), current: 0 });
-        Ok(Control { directory, timeout })
+        Ok(Control { directory, tls, timeout })
+    }
+
+    /// Makes the client try these addresses first. It has no effect on a client of local sockets.
+    pub fn prefer(&self, addresses: impl IntoIterator<Item = String>) {
+        let addresses = addresses.into_iter().filter(|address| self.tls.is_some() && is_endpoint(address));
+        self.directory().endpoints.splice(..0, addresses);
     }
 
     /// Returns a client for the same metads with a different timeout.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Control {
-        Control { directory: Mutex::new(self.directory().clone()), timeout }
+        Control { directory: Mutex::new(self.directory().clone()), tls: self.tls.clone(), timeout }
     }
 
     /// Sends `request` to the leader with `method`, and retries until a response arrives or the timeout
@@ -160,7 +212,7 @@ impl Control {
             let remaining = self.timeout.min(limit).saturating_sub(start.elapsed());
             if remaining.is_zero() || Instant::now() >= survey_at {
                 let endpoints = self.directory().endpoints.clone();
-                let survey = Survey::take(endpoints.clone()).await;
+                let survey = Survey::take(endpoints.clone(), self.tls.as_ref()).await;
                 survey_at = Instant::now() + SURVEY_INTERVAL;
                 if let Some(error) = survey.verdict(attempts.unknown_cause.is_some()) {
                     return Err(error);
@@ -206,7 +258,7 @@ impl Control {
             return Err(ControlError::Unreachable { endpoints: "(none)".into(), cause });
         };
         if !directory.channels.contains_key(&address) {
-            directory.channels.insert(address.clone(), channel(&address)?);
+            directory.channels.insert(address.clone(), channel(&address, self.tls.as_ref())?);
         }
         let channel = directory.channels[&address].clone();
         Ok((address, rpc(channel)))
@@ -215,7 +267,9 @@ impl Control {
     /// Moves on after an attempt at `failed`: to the `leader` that it named, or else to the next metad.
     fn advance(&self, failed: &str, leader: Option<String>) {
         let Directory { endpoints, current, .. } = &mut *self.directory();
-        if let Some(leader) = leader.filter(|leader| is_endpoint(leader) && leader != failed) {
+        if let Some(leader) =
+            leader.filter(|leader| self.tls.is_some() && is_endpoint(leader) && leader != failed)
+        {
             *current = endpoints.iter().position(|known| *known == leader).unwrap_or_else(|| {
                 endpoints.push(leader);
                 endpoints.len() - 1
@@ -227,36 +281,40 @@ impl Control {
     }
 }
 
-/// Returns a client for the metad at `address`, which need not be the leader. It connects on first use.
+/// Returns a client for the metad at `endpoint`, which need not be the leader. It connects on first use.
 ///
 /// # Errors
 ///
-/// Returns [`ControlError::InvalidEndpoint`] if the address is malformed.
-pub fn connect(address: &str) -> Result<Rpc, ControlError> {
-    Ok(rpc(channel(address)?))
+/// Fails if the endpoint is malformed, or if it is a TCP address and there is no `tls`.
+pub fn connect(endpoint: &str, tls: Option<&Tls>) -> Result<Rpc, ControlError> {
+    Ok(rpc(channel(endpoint, tls)?))
 }
 
-/// Sends `request` to the metad at `address` exactly once, without following redirects.
-///
-/// Use this for requests that must not reach another metad, such as a restore.
+/// Sends `request` exactly once to the metad whose local socket is at `socket`.
 ///
 /// # Errors
 ///
-/// Fails like [`Control::call`]. A metad that is not the leader counts as unreachable.
-pub async fn call_once<R, T>(
-    address: &str,
+/// Fails like [`Control::call`].
+pub async fn call_local<R, T>(
+    socket: &str,
     timeout: Duration,
     request: R,
-    method: impl AsyncFnOnce(&mut Rpc, R) -> RpcResult<T>,
+    method: impl AsyncFnOnce(&mut LocalRpc, R) -> RpcResult<T>,
 ) -> Result<T, ControlError> {
-    let unreachable = |cause| ControlError::Unreachable { endpoints: address.to_owned(), cause };
-    let mut rpc = connect(address)?;
-    attempt(address, timeout, method(&mut rpc, request)).await.map_err(|failure| match failure {
+    let unreachable = |cause| ControlError::Unreachable { endpoints: socket.to_owned(), cause };
+    let mut rpc = LocalRpc::new(channel(socket, None)?);
+    attempt(socket, timeout, method(&mut rpc, request)).await.map_err(|failure| match failure {
         Failure::Refused(detail) => ControlError::Refused(detail),
         Failure::NotLeader(_) => unreachable("this metad is not the leader".into()),
         Failure::Unreachable(cause) => unreachable(cause),
         Failure::OutcomeUnknown(cause) => ControlError::OutcomeUnknown { cause },
     })
+}
+
+/// Returns whether `endpoint` names a Unix socket.
+#[must_use]
+pub fn is_socket(endpoint: &str) -> bool {
+    endpoint.starts_with('/')
 }
 
 /// Enables HTTP/2 keepalives on `endpoint`, so that calls without a deadline fail when the daemon hangs or
@@ -286,10 +344,15 @@ pub fn request_id() -> Vec<u8> {
     id
 }
 
-fn channel(address: &str) -> Result<Channel, ControlError> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"));
-    let endpoint = endpoint.map_err(|_| ControlError::InvalidEndpoint(address.into()))?;
-    Ok(with_keepalive(endpoint).connect_timeout(CONNECT_TIMEOUT).tcp_nodelay(true).connect_lazy())
+fn channel(endpoint: &str, tls: Option<&Tls>) -> Result<Channel, ControlError> {
+    let channel = if is_socket(endpoint) {
+        Endpoint::from_shared(format!("unix://{endpoint}"))
+            .map(|socket| with_keepalive(socket).connect_lazy())
+    } else {
+        let tls = tls.ok_or_else(|| ControlError::NoCredential(endpoint.into()))?;
+        api::tls::channel(endpoint, Security::AnyMetad(tls.clone()), KEEPALIVE)
+    };
+    channel.map_err(|_| ControlError::InvalidEndpoint(endpoint.into()))
 }
 
 fn rpc(channel: Channel) -> Rpc {
@@ -316,12 +379,6 @@ async fn attempt<T>(
         Ok(result) => result.map(Response::into_inner).map_err(|status| classify(&status)),
         Err(_) => Err(Failure::OutcomeUnknown(format!("{address} did not respond"))),
     }
-}
-
-/// Returns the innermost message of a transport error, such as "Connection refused".
-pub(crate) fn root_cause(status: &Status) -> String {
-    let sources = std::iter::successors(std::error::Error::source(status), |&error| error.source());
-    sources.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
 fn classify(status: &Status) -> Failure {
@@ -354,11 +411,21 @@ fn classify(status: &Status) -> Failure {
 mod tests {
     use super::*;
 
+    fn tls() -> Tls {
+        let (cluster, key) = (proto::ClusterId(1), pki::Key::generate().unwrap());
+        let authority = pki::Authority::create(cluster).unwrap();
+        let identity = pki::Identity { cluster, subject: pki::Subject::User("ann".into()) };
+        let certificate =
+            authority.issue(&identity, &key.public_key(), &[], std::time::SystemTime::now()).unwrap();
+        Tls::new(pki::Credential::new(key, certificate, vec![authority.certificate]).unwrap()).unwrap()
+    }
+
     #[tokio::test]
     async fn a_closed_port_is_reported_as_unreachable() {
         // The listener is dropped at once, which leaves its port closed.
         let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let control = Control::new(vec![address.to_string()], Duration::from_millis(300)).unwrap();
+        let control =
+            Control::with_tls(vec![address.to_string()], tls(), Duration::from_millis(300)).unwrap();
         // Spawning also proves that the future is `Send`.
         let task = tokio::spawn(async move { control.call(api::v1::StatusRequest {}, Rpc::status).await });
         let result = task.await.unwrap();
@@ -383,7 +450,7 @@ mod tests {
 
     #[test]
     fn a_redirect_adds_the_leader_and_selects_it() {
-        let control = Control::new(vec!["a:1".into(), "b:1".into()], DEFAULT_TIMEOUT).unwrap();
+        let control = Control::with_tls(vec!["a:1".into(), "b:1".into()], tls(), DEFAULT_TIMEOUT).unwrap();
         control.advance("a:1", Some("c:1".into()));
         assert_eq!(control.directory().current, 2);
         assert_eq!(control.directory().endpoints.len(), 3);

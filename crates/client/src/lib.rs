@@ -4,7 +4,8 @@
 //!
 //! - The **control plane** is the gRPC API of the metadata daemon, metad. It manages volumes, snapshots,
 //!   nodes and drives. [`control::Control`] is an async client for Tokio that finds the metad leader and
-//!   retries across leader changes. The request and response messages are in [`v1`].
+//!   retries across leader changes. The request and response messages are in [`v1`]. [`discovery`] finds
+//!   the cluster and the credential as `blockctl` does.
 //! - The **data plane** is NBD. Every node exports every volume, and every snapshot as `VOLUME@SNAPSHOT`.
 //!   [`nbd_client::Client`] is a blocking client, and [`uri::Uri`] names an export. Any other NBD client,
 //!   such as QEMU or libnbd, works as well.
@@ -22,6 +23,7 @@
 #![warn(missing_docs)]
 
 pub mod control;
+pub mod discovery;
 pub mod memory_server;
 pub mod nbd_client;
 mod survey;

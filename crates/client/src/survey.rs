@@ -1,7 +1,9 @@
 //! Finds out why a cluster has no leader, by asking every metad for its own state.
 
-use crate::control::{ControlError, connect, root_cause};
+use crate::control::{ControlError, connect};
+use api::error::root_cause;
 use api::v1::{MetadInfo, MetadMember, MetadRequest};
+use pki::Tls;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -15,14 +17,23 @@ pub(crate) struct Survey(BTreeMap<String, Result<MetadInfo, String>>);
 
 impl Survey {
     /// Contacts `endpoints` and all members that they name. Stops early once a majority has responded.
-    pub(crate) async fn take(mut endpoints: Vec<String>) -> Survey {
+    /// Without `tls`, a member is contacted through the local socket that has named it.
+    pub(crate) async fn take(endpoints: Vec<String>, tls: Option<&Tls>) -> Survey {
         let (mut survey, mut contacted, mut probes) = (Survey::default(), BTreeSet::new(), JoinSet::new());
+        // Pairs of the metad to ask, and the endpoint to connect to.
+        let mut queue: Vec<_> = endpoints.into_iter().map(|endpoint| (endpoint.clone(), endpoint)).collect();
         while !survey.has_majority() {
-            for address in endpoints.drain(..).filter(|address| contacted.insert(address.clone())) {
-                probes.spawn(async move { (probe(&address).await, address) });
+            for (address, via) in queue.drain(..).filter(|(address, _)| contacted.insert(address.clone())) {
+                let tls = tls.cloned();
+                probes.spawn(async move { (probe(&address, &via, tls).await, address, via) });
             }
-            let Some(Ok((response, address))) = probes.join_next().await else { break };
-            endpoints.extend(response.iter().flat_map(|info| &info.members).map(|m| m.address.clone()));
+            let Some(Ok((response, address, via))) = probes.join_next().await else { break };
+            for member in response.iter().flat_map(|info| &info.members) {
+                queue.push((
+                    member.address.clone(),
+                    if tls.is_some() { &member.address } else { &via }.clone(),
+                ));
+            }
             survey.0.insert(address, response);
         }
         survey
@@ -84,9 +95,10 @@ impl Survey {
     }
 }
 
-async fn probe(address: &str) -> Result<MetadInfo, String> {
-    let mut rpc = connect(address).map_err(|error| error.to_string())?;
-    match tokio::time::timeout(RESPONSE_TIMEOUT, rpc.metad(MetadRequest {})).await {
+async fn probe(address: &str, via: &str, tls: Option<Tls>) -> Result<MetadInfo, String> {
+    let mut rpc = connect(via, tls.as_ref()).map_err(|error| error.to_string())?;
+    let relay_to = if address == via { String::new() } else { address.into() };
+    match tokio::time::timeout(RESPONSE_TIMEOUT, rpc.metad(MetadRequest { relay_to })).await {
         Ok(response) => response.map(tonic::Response::into_inner).map_err(|status| root_cause(&status)),
         Err(_) => Err("no response".into()),
     }

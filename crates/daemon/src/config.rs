@@ -5,7 +5,6 @@
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// The reason why a configuration file was rejected.
@@ -65,24 +64,6 @@ fn suggestion(unknown: &str, keys: &[String]) -> String {
     match keys.iter().map(|key| (strsim::levenshtein(unknown, key), key)).min() {
         Some((distance, key)) if distance <= (key.len() / 3).max(2) => format!("did you mean \"{key}\"?"),
         _ => format!("valid keys: {}", keys.join(", ")),
-    }
-}
-
-/// Checks the listen address of `key`, if it is set.
-///
-/// # Errors
-/// Fails for an address other than loopback unless `insecure_network` is set.
-pub fn check_listen_address(
-    key: &str,
-    address: Option<SocketAddr>,
-    insecure_network: bool,
-) -> Result<(), String> {
-    match address {
-        Some(address) if !address.ip().is_loopback() && !insecure_network => Err(format!(
-            "{key}: {address} is not a loopback address, and traffic is not encrypted. Set \
-             insecure_network = true if the network is trusted"
-        )),
-        _ => Ok(()),
     }
 }
 

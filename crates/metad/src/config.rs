@@ -7,14 +7,18 @@ use std::path::{Path, PathBuf};
 
 pub use daemon::LogFormat;
 
+const YEAR_SECS: u64 = 365 * 86_400;
+
 /// The configuration of one metad.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Raft member id. It must be at least 1, unique within the cluster, and never change.
-    pub id: u64,
-    /// Directory for the database and the Raft snapshots.
+    /// Raft member id. Normally absent, because the cluster assigns it and the credential stores it.
+    pub id: Option<u64>,
+    /// Directory for the credential, the database and the Raft snapshots.
     pub state_dir: PathBuf,
+    /// Unix socket for the admin API. Whoever can open it is an administrator.
+    pub admin_socket: PathBuf,
     /// gRPC listen address for other metads, nodes and operators. With port 0 the kernel picks a port, which
     /// is stored in `state_dir/metad.addr` and reused at the next start.
     pub address: SocketAddr,
@@ -23,8 +27,8 @@ pub struct Config {
     /// Optional listen address for `/metrics` and `/healthz`. A port picked by the kernel is stored in
     /// `state_dir/metrics.addr`.
     pub metrics_address: Option<SocketAddr>,
-    /// Allows listening on addresses other than loopback, although traffic is not encrypted.
-    pub insecure_network: bool,
+    /// The validity of the daemons' certificates that this metad issues, in seconds, from 10 s to 100 years.
+    pub certificate_lifetime_secs: u64,
     /// Interval between Raft heartbeats in milliseconds, from 20 to 5,000.
     pub heartbeat_ms: u64,
     /// Minimum election timeout in milliseconds, from twice `heartbeat_ms` to 60,000.
@@ -38,12 +42,13 @@ pub struct Config {
 impl Default for Config {
     fn default() -> Config {
         Config {
-            id: 0,
-            state_dir: "/var/lib/blockd/metad".into(),
+            id: None,
+            state_dir: "/var/lib/metad".into(),
+            admin_socket: "/run/metad/admin.sock".into(),
             address: SocketAddr::from(([127, 0, 0, 1], 7400)),
             advertise: None,
             metrics_address: None,
-            insecure_network: false,
+            certificate_lifetime_secs: YEAR_SECS,
             heartbeat_ms: 200,
             election_ms: 600,
             // openraft logs every failed retry as an error, so only its storage errors are enabled. metad
@@ -71,13 +76,17 @@ impl Config {
         config::parse(text, path, Config::validate)
     }
 
-    /// Checks the values and resolves `state_dir` against `base`. An error starts with the offending key.
+    /// Returns the validity of the daemons' certificates.
+    #[must_use]
+    pub fn certificate_lifetime(&self) -> std::time::Duration {
+        std::time::Duration::from_secs(self.certificate_lifetime_secs)
+    }
+
+    /// Checks the values and resolves the paths against `base`. An error starts with the offending key.
     fn validate(self, base: &Path) -> Result<Config, String> {
-        if self.id == 0 {
+        if self.id == Some(0) {
             return Err("id: must be at least 1 and unique among the cluster's metads".into());
         }
-        config::check_listen_address("address", Some(self.address), self.insecure_network)?;
-        config::check_listen_address("metrics_address", self.metrics_address, self.insecure_network)?;
         if self.advertise.is_none() && self.address.ip().is_unspecified() {
             return Err(format!(
                 "address: {} is a wildcard address, which others cannot connect to. Set advertise = \
@@ -89,13 +98,18 @@ impl Config {
         for (key, value, low, high) in [
             ("heartbeat_ms", self.heartbeat_ms, 20, 5_000),
             ("election_ms", self.election_ms, 2 * self.heartbeat_ms, 60_000),
+            ("certificate_lifetime_secs", self.certificate_lifetime_secs, 10, 100 * YEAR_SECS),
         ] {
             if !(low..=high).contains(&value) {
                 return Err(format!("{key}: must be from {low} to {high}"));
             }
         }
         config::check_log_filter(&self.log)?;
-        Ok(Config { state_dir: base.join(&self.state_dir), ..self })
+        Ok(Config {
+            state_dir: base.join(&self.state_dir),
+            admin_socket: base.join(&self.admin_socket),
+            ..self
+        })
     }
 }
 
@@ -110,7 +124,7 @@ mod tests {
     #[test]
     fn parses_a_file_and_resolves_relative_paths() {
         let c = parse("id = 2\nstate_dir = 'm2'\naddress = '127.0.0.1:0'\nlog_format = 'json'").unwrap();
-        assert_eq!((c.id, c.log_format), (2, LogFormat::Json));
+        assert_eq!((c.id, c.log_format), (Some(2), LogFormat::Json));
         assert_eq!(c.state_dir, Path::new("/etc/blockd/m2"));
     }
 
@@ -120,7 +134,7 @@ mod tests {
             parse("adress = 'x'").unwrap_err(),
             "/etc/blockd/metad.toml: unknown key \"adress\"; did you mean \"address\"?"
         );
-        assert!(parse("banana = 1").unwrap_err().contains("valid keys: address, advertise"));
+        assert!(parse("banana = 1").unwrap_err().contains("valid keys: address, admin_socket"));
     }
 
     #[test]
@@ -134,9 +148,8 @@ mod tests {
     #[test]
     fn invalid_values_are_reported_with_their_key() {
         for (text, want) in [
-            ("", "id: must be at least 1"),
-            ("id = 1\naddress = '10.0.0.1:7400'", "address: 10.0.0.1:7400 is not a loopback address"),
-            ("id = 1\naddress = '0.0.0.0:1'\ninsecure_network = true", "address: 0.0.0.0:1 is a wildcard"),
+            ("id = 0", "id: must be at least 1"),
+            ("id = 1\naddress = '0.0.0.0:1'", "address: 0.0.0.0:1 is a wildcard"),
             ("id = 1\nadvertise = 'm1'", "advertise: \"m1\" is not host:port"),
             ("id = 1\nheartbeat_ms = 1", "heartbeat_ms: must be from 20 to 5000"),
             ("id = 1\nelection_ms = 200", "election_ms: must be from 400 to 60000"),

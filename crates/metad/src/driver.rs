@@ -7,19 +7,21 @@
 //! The task upholds the service's contract: every proposal ends in exactly one `Applied` or `ProposalFailed`
 //! event, and `Applied` is delivered only after the state contains the command.
 
+use crate::access::gate;
+use crate::access::roster::Roster;
 use crate::raft::network::ClusterCell;
 use crate::raft::state_machine::{Committed, MachineCall, to_index};
 use crate::raft::types::{EncodedCommand, Raft, Reply};
 use meta::{
     AdminRefusal, AdminRequest, AdminResponse, Command, KeyChange, MetaState, Proposal, Response, Service,
-    ServiceEffect, ServiceEvent, Token,
+    ServiceEffect, ServiceEvent, Table, Token,
 };
 use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Time};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 /// Maximum number of queued updates per node. If a node falls further behind, its stream is closed and it has
@@ -38,6 +40,7 @@ pub enum DriverCall {
         done: oneshot::Sender<MetaResponse>,
     },
     Admin {
+        caller: Option<String>,
         dry_run: Option<RequestId>,
         id: Option<RequestId>,
         request: AdminRequest,
@@ -70,6 +73,7 @@ pub enum DriverCall {
 #[derive(Clone)]
 pub struct Driver {
     calls: mpsc::UnboundedSender<DriverCall>,
+    roster: watch::Receiver<Arc<Roster>>,
 }
 
 /// The driver task has ended, which happens only during shutdown.
@@ -86,7 +90,9 @@ impl Driver {
         cluster: ClusterCell,
     ) -> Driver {
         let (calls, queue) = mpsc::unbounded_channel();
+        let (publisher, roster) = watch::channel(Arc::new(Roster::of(&state)));
         let task = Task {
+            roster: publisher,
             state,
             service: Service::new(),
             raft,
@@ -99,7 +105,12 @@ impl Driver {
             watches: BTreeMap::new(),
         };
         tokio::spawn(task.run(machine, queue));
-        Driver { calls }
+        Driver { calls, roster }
+    }
+
+    /// Returns who has access, according to the local state.
+    pub fn roster(&self) -> Arc<Roster> {
+        self.roster.borrow().clone()
     }
 
     fn send(&self, call: DriverCall) {
@@ -131,7 +142,7 @@ impl Driver {
         request: AdminRequest,
     ) -> Result<AdminResult, ShuttingDown> {
         let (done, wait) = oneshot::channel();
-        self.send(DriverCall::Admin { dry_run, id, request, done });
+        self.send(DriverCall::Admin { caller: gate::caller(), dry_run, id, request, done });
         wait.await.map_err(|_| ShuttingDown)
     }
 
@@ -175,6 +186,7 @@ impl Drop for WatchStream {
 struct Task {
     state: MetaState,
     service: Service,
+    roster: watch::Sender<Arc<Roster>>,
     raft: Arc<OnceLock<Raft>>,
     cluster: ClusterCell,
     started: Instant,
@@ -235,10 +247,15 @@ impl Task {
                 if let Err(e) = &outcomes {
                     tracing::error!(error = %e, "cannot decode a committed command, so Raft will stop; upgrade this metad");
                 }
+                let mut changes = outcomes.iter().flatten().flat_map(|(_, changes)| changes);
+                if changes.any(|change| matches!(change.table, Table::Access | Table::Nodes)) {
+                    self.publish_roster();
+                }
                 let _ = done.send(outcomes);
             }
             MachineCall::Install { state, done } => {
                 self.state = *state;
+                self.publish_roster();
                 let _ = done.send(());
             }
         }
@@ -253,6 +270,17 @@ impl Task {
         let command = Command::decode(&command.0)?;
         let outcome = self.state.apply(entry.index, &command);
         Ok((Reply(Some(outcome.response)), outcome.changes))
+    }
+
+    /// Publishes who has access, and ends the watch streams of nodes that have lost it.
+    fn publish_roster(&mut self) {
+        let old = self.roster.send_replace(Arc::new(Roster::of(&self.state)));
+        for (&node, watch) in &self.watches {
+            let key = self.state.nodes().get(&node).map(|row| row.identity);
+            if old.nodes.get(&node).is_some_and(|(_, before)| key != Some(*before)) {
+                let _ = self.calls.send(DriverCall::WatchClosed { node, number: watch.number });
+            }
+        }
     }
 
     /// Publishes the cluster id to the Raft transport once the state has one.
@@ -280,8 +308,11 @@ impl Task {
                 self.nodes.insert(token, done);
                 self.event(ServiceEvent::Node { from, token, request });
             }
-            DriverCall::Admin { dry_run, id, request, done } => {
+            DriverCall::Admin { caller, dry_run, id, request, done } => {
                 let token = self.token();
+                if let Some(caller) = caller {
+                    self.service.set_caller(token, caller);
+                }
                 self.admins.insert(token, done);
                 self.event(match dry_run {
                     Some(run) => ServiceEvent::DryRun { token, run, id, request },

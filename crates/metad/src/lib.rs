@@ -5,12 +5,13 @@
 //!
 //! # Path of a request
 //!
-//! 1. A gRPC service in `rpc` checks that this metad is the leader and converts the request.
+//! 1. `access` checks the client's certificate. A gRPC service in `rpc` then checks that this metad is the leader
+//!    and converts the request.
 //! 2. The task in `driver` passes it to `meta::Service`, which responds directly or proposes a command.
 //! 3. [`raft`] replicates the command. Once it is committed, the driver applies it to `meta::MetaState`, and
 //!    the changed rows are written to the database.
 //!
-//! Start reading at [`server::Metad::start`], which connects these parts.
+//! Start reading at [`host::Host`], and then at `server::Metad::start`, which connects these parts.
 //!
 //! # Guarantees
 //!
@@ -19,15 +20,18 @@
 //! - Reads are served only after the leader has confirmed its leadership with a quorum.
 //! - A member that the others cannot connect to neither disturbs the leader nor leads.
 //! - Raft messages that are addressed to another metad or another cluster are rejected.
+//! - Without a certificate, a TCP client can only present a join token.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod access;
 pub mod config;
 mod driver;
+pub mod host;
 mod metrics;
 pub mod raft;
 mod rpc;
-pub mod server;
+mod server;
 mod state_dir;
 
 /// Version of this build.

@@ -4,7 +4,7 @@ use anyhow::Context;
 use clap::Parser;
 use daemon::logging::FilterHandle;
 use metad::config::{Config, LogFormat};
-use metad::server::Metad;
+use metad::host::Host;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -50,6 +50,7 @@ fn run() -> anyhow::Result<ExitCode> {
     daemon::abort_on_panic();
     let log = daemon::logging::start(&config.log, arguments.log_format.unwrap_or(config.log_format));
     daemon::priority::raise();
+    raise_file_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .thread_name("metad")
@@ -58,6 +59,15 @@ fn run() -> anyhow::Result<ExitCode> {
         .context("cannot start the async runtime")?;
     runtime.block_on(serve(&config, arguments.config, log))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Raises the limit of open files to its maximum, because every node and client needs a connection.
+fn raise_file_limit() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+        tracing::warn!(%error, "cannot raise the limit of open files");
+    }
 }
 
 /// The signals that the process handles.
@@ -102,8 +112,8 @@ fn reload(path: &Path, log: &FilterHandle) {
 async fn serve(config: &Config, path: PathBuf, log: FilterHandle) -> anyhow::Result<()> {
     // Install the handlers first, because an unhandled SIGHUP would terminate the process.
     let mut signals = Signals::listen().context("cannot install the signal handlers")?;
-    let metad = Metad::start(config).await?;
-    tracing::info!(id = config.id, address = metad.address, version = metad::VERSION, "metad starting");
+    let metad = Host::open(config).await?;
+    tracing::info!(address = metad.address, version = metad::VERSION, "metad starting");
     let (stop_tx, stop) = tokio::sync::oneshot::channel();
     tokio::spawn(async move {
         signals.stop(&path, &log).await;

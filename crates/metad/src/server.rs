@@ -1,77 +1,79 @@
 //! Assembles a metad from its parts, serves its gRPC services and shuts it down.
 
+use crate::access::gate::Gate;
+use crate::access::issuer::Issuer;
+use crate::access::port;
+use crate::access::upstream::Upstream;
 use crate::config::Config;
 use crate::driver::Driver;
-use crate::metrics;
 use crate::raft::database::Db;
 use crate::raft::election::Elections;
 use crate::raft::network::{Network, Transport};
 use crate::raft::snapshot::Snapshots;
 use crate::raft::state_dirs::StateDirs;
 use crate::raft::state_machine::StateMachine;
-use crate::raft::types::Raft;
+use crate::raft::types::{MetadId, Raft};
 use crate::raft::{LogStore, settings};
 use crate::rpc::backup::Backups;
-use crate::rpc::claims::Claims;
 use crate::rpc::cluster::ClusterRpc;
 use crate::rpc::dry_run::WithDryRuns;
 use crate::rpc::leadership::Leadership;
 use crate::rpc::members::Members;
 use crate::rpc::node::NodeRpc;
 use crate::rpc::raft::RaftRpc;
-use crate::state_dir::StateDir;
 use anyhow::{Context, anyhow};
 use api::v1::cluster_service_server::ClusterServiceServer;
+use api::v1::enrollment_service_server::EnrollmentServiceServer;
 use api::v1::node_service_server::NodeServiceServer;
 use api::v1::raft_service_server::RaftServiceServer;
 use meta::MetaState;
-use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use pki::Tls;
+use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
+use tonic::service::Routes;
 use tonic::transport::Server;
-use tonic::transport::server::TcpIncoming;
 
-/// How long to wait for the previous process to release a listen address.
-const BIND_WAIT: Duration = Duration::from_secs(10);
+/// The file in the state directory that holds the Raft log and the state.
+pub const DATABASE_FILE: &str = "metad.redb";
 /// How long requests in flight may take to finish during shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 const KEEPALIVE: Duration = Duration::from_secs(5);
+/// The size limit of enrollment requests, which anyone can send.
+const ENROLLMENT_MESSAGE_MAX: usize = 16 << 10;
 
-/// A metad whose Raft instance is running. Call [`Metad::serve`] to accept requests.
+/// An enrolled metad whose Raft instance is running. Call [`Metad::serve`] to accept requests.
 pub struct Metad {
-    /// The advertised address, as `host:port`.
-    pub address: String,
-    /// The Raft instance.
-    pub raft: Raft,
-    listener: TcpListener,
-    metrics: Option<TcpListener>,
-    cluster: ClusterRpc,
+    raft: Raft,
+    running: Running,
     node: NodeRpc,
     peers: RaftRpc,
     /// The task that makes the driver act as the leader.
     follow: tokio::task::AbortHandle,
-    // Declared last so that the directory's lock is released after everything else is dropped.
-    _state_dir: StateDir,
+    /// The task that renews this metad's certificate.
+    renewal: tokio::task::AbortHandle,
+}
+
+/// The parts of a [`Metad`] that the local socket needs.
+#[derive(Clone)]
+pub struct Running {
+    pub driver: Driver,
+    pub members: Members,
+    pub backups: Backups,
+    /// The services for administrators, without any access control.
+    pub admin: axum::Router,
 }
 
 impl Metad {
-    /// Locks the state directory, binds the listeners, loads the state and starts Raft.
+    /// Loads the state and starts Raft. The caller has locked the state directory, and listens on the advertised
+    /// `address`.
     ///
     /// # Errors
-    /// Fails if the directory is in use or belongs to another metad, if an address cannot be bound, or if the
-    /// database is unreadable.
-    pub async fn start(config: &Config) -> anyhow::Result<Metad> {
-        let dir = StateDir::open(&config.state_dir, config.id)?;
-        let listener = bind(&dir, "metad.addr", config.address).await?;
-        let bound = listener.local_addr()?;
-        let address = config.advertise.clone().unwrap_or_else(|| bound.to_string());
-        let metrics = match config.metrics_address {
-            Some(a) => Some(bind(&dir, "metrics.addr", a).await?),
-            None => None,
-        };
-        let snapshots = Snapshots::open(&dir.path().join("snapshots"))?;
-        let path = dir.path().join("metad.redb");
+    /// Fails if the database is unreadable.
+    pub async fn start(config: &Config, id: MetadId, address: &str, tls: Tls) -> anyhow::Result<Metad> {
+        let (dir, address) = (&config.state_dir, address.to_owned());
+        let snapshots = Snapshots::open(&dir.join("snapshots"))?;
+        let path = dir.join(DATABASE_FILE);
         let (db, state) = tokio::task::spawn_blocking(move || {
             let db = Db::open(&path)?;
             let (rows, _) = db.load()?;
@@ -80,11 +82,11 @@ impl Metad {
         })
         .await??;
 
-        let transport = Transport::new(config.id, StateDirs::new(dir.path()));
+        let transport = Transport::new(id, StateDirs::new(dir), tls);
         let (calls, machine) = mpsc::channel(16);
         let driver = Driver::start(state, machine, transport.raft.clone(), transport.cluster.clone());
         let raft = Raft::new(
-            config.id,
+            id,
             settings(config.heartbeat_ms, config.election_ms)?,
             Network::new(transport.clone()),
             LogStore::new(db.clone()),
@@ -98,46 +100,61 @@ impl Metad {
         let timeout = Duration::from_millis(3 * config.election_ms);
         let leadership = Leadership::new(raft.clone(), transport.clone(), elections.clone(), timeout);
         let follow = tokio::spawn(leadership.clone().follow(driver.clone())).abort_handle();
+        let upstream = Upstream::open(transport.clone(), leadership.clone(), dir, &address)?;
+        let lifetime = config.certificate_lifetime();
+        let renewal = tokio::spawn(upstream.clone().keep_renewed(driver.clone(), lifetime)).abort_handle();
         let members = Members {
-            id: config.id,
+            issuer: Issuer::new(driver.clone(), leadership.clone(), lifetime),
+            upstream,
+            id,
             address: address.clone(),
             raft: raft.clone(),
             leadership: leadership.clone(),
             transport: transport.clone(),
             peer_timeout: timeout,
         };
-        let claims = Claims::default();
         let backups = Backups {
-            id: config.id,
+            id,
             address: address.clone(),
             raft: raft.clone(),
             leadership: leadership.clone(),
             db,
             snapshots: snapshots.clone(),
-            claims: claims.clone(),
         };
+        let admin = Metad::routes(&driver, &members, &backups);
         Ok(Metad {
-            address,
-            listener,
-            metrics,
-            cluster: ClusterRpc { driver: driver.clone(), leadership: leadership.clone(), members, backups },
-            node: NodeRpc { driver, leadership, claims },
+            running: Running { driver: driver.clone(), members, backups, admin },
+            node: NodeRpc { driver, leadership },
             peers: RaftRpc::new(transport, elections, raft.clone(), snapshots),
             follow,
+            renewal,
             raft,
-            _state_dir: dir,
         })
+    }
+
+    /// Returns the services for administrators, which both the local socket and the TCP port offer.
+    fn routes(driver: &Driver, members: &Members, backups: &Backups) -> axum::Router {
+        let (driver, members, backups) = (driver.clone(), members.clone(), backups.clone());
+        let cluster = ClusterRpc { driver, leadership: members.leadership.clone(), members, backups };
+        let cluster = ClusterServiceServer::new(cluster)
+            .max_decoding_message_size(api::MESSAGE_MAX)
+            .max_encoding_message_size(api::MESSAGE_MAX);
+        Routes::new(WithDryRuns(cluster)).into_axum_router()
+    }
+
+    pub fn running(&self) -> Running {
+        self.running.clone()
     }
 
     /// Serves requests until `stop` completes, and then shuts Raft down.
     ///
     /// # Errors
     /// Fails if the gRPC server fails or Raft stops by itself, for example after a storage error.
-    pub async fn serve(self, stop: impl Future<Output = ()> + Send + 'static) -> anyhow::Result<()> {
-        if let Some(listener) = self.metrics {
-            let leadership = self.node.leadership.clone();
-            tokio::spawn(metrics::serve(listener, move || leadership.metrics()));
-        }
+    pub async fn serve(
+        self,
+        listener: TcpListener,
+        stop: impl Future<Output = ()> + Send + 'static,
+    ) -> anyhow::Result<()> {
         let (drained, drain) = tokio::sync::oneshot::channel();
         let (follow, driver) = (self.follow, self.node.driver.clone());
         let stop = async move {
@@ -147,29 +164,7 @@ impl Metad {
             driver.set_leader(false);
             let _ = drained.send(());
         };
-        let limit = api::MESSAGE_MAX;
-        // tonic's own `TCP_NODELAY` setting does not apply to an external listener. Without the option, the
-        // kernel delays the last packet of a response by 40 ms.
-        let incoming = TcpIncoming::from(self.listener).with_nodelay(Some(true));
-        let server = Server::builder()
-            .http2_keepalive_interval(Some(KEEPALIVE))
-            .http2_keepalive_timeout(Some(KEEPALIVE))
-            .add_service(
-                RaftServiceServer::new(self.peers)
-                    .max_decoding_message_size(limit)
-                    .max_encoding_message_size(limit),
-            )
-            .add_service(
-                NodeServiceServer::new(self.node)
-                    .max_decoding_message_size(limit)
-                    .max_encoding_message_size(limit),
-            )
-            .add_service(WithDryRuns(
-                ClusterServiceServer::new(self.cluster)
-                    .max_decoding_message_size(limit)
-                    .max_encoding_message_size(limit),
-            ))
-            .serve_with_incoming_shutdown(incoming, stop);
+        let server = serve_port(listener, self.running, self.node, self.peers, stop);
         let drain_timeout = async move {
             // Watch streams never end by themselves, so a graceful shutdown needs a deadline.
             match drain.await {
@@ -182,9 +177,49 @@ impl Metad {
             () = drain_timeout => Ok(()),
             e = fatal(&self.raft) => Err(e),
         };
+        self.renewal.abort();
         self.raft.shutdown().await.context("cannot shut down Raft")?;
         ended
     }
+}
+
+/// Serves all services over TLS until `stop` completes.
+async fn serve_port(
+    listener: TcpListener,
+    running: Running,
+    node: NodeRpc,
+    peers: RaftRpc,
+    stop: impl Future<Output = ()>,
+) -> Result<(), tonic::transport::Error> {
+    let Running { driver, members, admin, .. } = running;
+    let limit = api::MESSAGE_MAX;
+    let enrollment =
+        EnrollmentServiceServer::new(members.issuer).max_decoding_message_size(ENROLLMENT_MESSAGE_MAX);
+    let routes = Routes::from(admin)
+        .add_service(
+            RaftServiceServer::new(peers).max_decoding_message_size(limit).max_encoding_message_size(limit),
+        )
+        .add_service(
+            NodeServiceServer::new(node).max_decoding_message_size(limit).max_encoding_message_size(limit),
+        )
+        .add_service(WithDryRuns(enrollment));
+    let gate = Gate { driver, leadership: members.leadership, upstream: members.upstream };
+    let (of_members, of_others) = port::accept(listener, members.transport.tls, gate.clone());
+    let routes = gate.guard(routes.into_axum_router());
+    let (stopping, stopped) = tokio::sync::oneshot::channel::<()>();
+    let others = Server::builder().max_concurrent_streams(4).add_routes(routes.clone().into());
+    // Clients on probation must not be able to delay the shutdown, so nothing waits for this server.
+    tokio::spawn(others.serve_with_incoming_shutdown(of_others, async { drop(stopped.await) }));
+    let stop = async {
+        stop.await;
+        drop(stopping);
+    };
+    Server::builder()
+        .http2_keepalive_interval(Some(KEEPALIVE))
+        .http2_keepalive_timeout(Some(KEEPALIVE))
+        .add_routes(routes.into())
+        .serve_with_incoming_shutdown(of_members, stop)
+        .await
 }
 
 /// Waits until Raft has stopped and returns the reason.
@@ -198,21 +233,4 @@ async fn fatal(raft: &Raft) -> anyhow::Error {
             return anyhow!("Raft has stopped");
         }
     }
-}
-
-/// Binds `configured` and records the address in `file`. With port 0, the previously recorded port is reused.
-async fn bind(dir: &StateDir, file: &str, configured: SocketAddr) -> anyhow::Result<TcpListener> {
-    let address = dir.address(file, configured)?;
-    let deadline = Instant::now() + BIND_WAIT;
-    let listener = loop {
-        match TcpListener::bind(address).await {
-            Ok(listener) => break listener,
-            Err(e) if e.kind() == std::io::ErrorKind::AddrInUse && Instant::now() < deadline => {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-            Err(e) => return Err(e).with_context(|| format!("cannot listen on {address}")),
-        }
-    };
-    dir.write(file, &format!("{}\n", listener.local_addr()?))?;
-    Ok(listener)
 }

@@ -1,4 +1,4 @@
-//! metad's state directory: its lock, the id of its owner, and the recorded listen addresses.
+//! metad's state directory: its lock and the recorded listen addresses.
 
 use daemon::files;
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -17,11 +17,6 @@ pub enum StateError {
     Io { path: PathBuf, source: io::Error },
     #[error("{0}: another metad is using this directory. Stop it, or configure a different state_dir")]
     InUse(PathBuf),
-    #[error(
-        "{path} belongs to metad {stored}, but the configuration has id = {configured}. A state_dir cannot \
-         be reused for another id"
-    )]
-    OtherId { path: PathBuf, stored: String, configured: u64 },
 }
 
 /// An open state directory, which stays locked until this value is dropped.
@@ -31,8 +26,8 @@ pub struct StateDir {
 }
 
 impl StateDir {
-    /// Creates the directory if necessary, locks it, and checks that it belongs to metad `id`.
-    pub fn open(path: &Path, id: u64) -> Result<StateDir, StateError> {
+    /// Creates the directory if necessary, and locks it.
+    pub fn open(path: &Path) -> Result<StateDir, StateError> {
         let at = |path: &Path| {
             let path = path.to_path_buf();
             move |source| StateError::Io { path, source }
@@ -44,16 +39,7 @@ impl StateDir {
         if !files::lock(&lock, LOCK_WAIT).map_err(at(&file))? {
             return Err(StateError::InUse(path.into()));
         }
-        let dir = StateDir { path: path.into(), _lock: lock };
-        match dir.read("id")? {
-            Some(stored) if stored.trim() == id.to_string() => {}
-            Some(stored) => {
-                let stored = stored.trim().into();
-                return Err(StateError::OtherId { path: path.into(), stored, configured: id });
-            }
-            None => dir.write("id", &format!("{id}\n"))?,
-        }
-        Ok(dir)
+        Ok(StateDir { path: path.into(), _lock: lock })
     }
 
     pub fn path(&self) -> &Path {
@@ -88,17 +74,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directory_rejects_another_metad_id() {
-        let dir = tempfile::tempdir().unwrap();
-        drop(StateDir::open(dir.path(), 1).unwrap());
-        let error = StateDir::open(dir.path(), 2).err().unwrap().to_string();
-        assert!(error.contains("belongs to metad 1, but the configuration has id = 2"), "{error}");
-    }
-
-    #[test]
     fn previous_ephemeral_port_is_reused() {
         let dir = tempfile::tempdir().unwrap();
-        let state = StateDir::open(dir.path(), 1).unwrap();
+        let state = StateDir::open(dir.path()).unwrap();
         let any = "127.0.0.1:0".parse().unwrap();
         assert_eq!(state.address("metad.addr", any).unwrap(), any);
         state.write("metad.addr", "127.0.0.1:4711\n").unwrap();

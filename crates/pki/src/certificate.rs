@@ -4,7 +4,9 @@ use crate::{Error, Identity, invalid};
 use aws_lc_rs::digest::{SHA256, digest};
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fmt;
+use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 use x509_parser::extensions::GeneralName;
 
@@ -32,6 +34,9 @@ pub struct Certificate {
     identity: Option<Identity>,
     public_key: Vec<u8>,
     expires: SystemTime,
+    hosts: BTreeSet<String>,
+    /// The encoded names of the holder and of the issuer.
+    names: (Vec<u8>, Vec<u8>),
 }
 
 impl Certificate {
@@ -47,12 +52,15 @@ impl Certificate {
                 GeneralName::URI(uri) => uri.parse().ok(),
                 _ => None,
             });
+        let hosts = names.iter().flat_map(|names| &names.value.general_names).filter_map(host).collect();
         let seconds = u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or(0);
         Ok(Certificate {
             der: der.to_vec().into(),
             identity,
             public_key: parsed.public_key().raw.to_vec(),
             expires: SystemTime::UNIX_EPOCH + Duration::from_secs(seconds),
+            hosts,
+            names: (parsed.subject().as_raw().to_vec(), parsed.issuer().as_raw().to_vec()),
         })
     }
 
@@ -77,6 +85,21 @@ impl Certificate {
         &self.public_key
     }
 
+    /// Returns the digest of the public key that metad keeps on record for the holder. It is never 0.
+    pub fn key_id(&self) -> u128 {
+        key_id(&self.public_key)
+    }
+
+    /// Returns the holder's host names and IP addresses.
+    pub fn hosts(&self) -> &BTreeSet<String> {
+        &self.hosts
+    }
+
+    /// Returns whether the certificate names `authority` as its issuer. This does not verify the signature.
+    pub fn names_issuer(&self, authority: &Certificate) -> bool {
+        self.names.1 == authority.names.0
+    }
+
     /// Returns the end of the validity period.
     pub fn expires(&self) -> SystemTime {
         self.expires
@@ -85,5 +108,21 @@ impl Certificate {
     /// Returns the digest of the whole certificate, as `openssl x509 -fingerprint -sha256` computes it.
     pub fn fingerprint(&self) -> Fingerprint {
         Fingerprint::of(&self.der)
+    }
+}
+
+/// Returns the [key ID](Certificate::key_id) of a `SubjectPublicKeyInfo` in DER encoding.
+pub fn key_id(public_key: &[u8]) -> u128 {
+    Fingerprint::of(public_key).0[..16].iter().fold(0, |id, byte| id << 8 | u128::from(*byte)).max(1)
+}
+
+fn host(name: &GeneralName<'_>) -> Option<String> {
+    match *name {
+        GeneralName::DNSName(name) => Some(name.into()),
+        GeneralName::IPAddress(bytes) => {
+            let ip = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            Some(ip.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()?.to_string())
+        }
+        _ => None,
     }
 }

@@ -94,16 +94,45 @@ impl Credential {
     /// # Errors
     /// Fails on an I/O error. The file then has either its old or its new contents.
     pub fn save(&self, path: &Path) -> Result<(), Error> {
-        let write = || {
-            let temporary = path.with_added_extension("new");
-            // A file that already exists would keep its owner and mode.
-            let _ = std::fs::remove_file(&temporary);
-            let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
-            file.write_all(self.pem().as_bytes())?;
-            file.sync_all()?;
-            std::fs::rename(&temporary, path)?;
-            File::open(std::path::absolute(path)?.parent().unwrap_or(Path::new("/")))?.sync_all()
-        };
-        write().map_err(|source| Error::File { path: path.into(), source })
+        save_private(path, &self.pem())
     }
+
+    /// Combines three PEM texts, as QEMU and libnbd keep them in separate files.
+    ///
+    /// # Errors
+    /// Fails as [`Credential::from_pem`] does.
+    pub fn from_parts(key: &str, certificate: &str, authorities: &str) -> Result<Credential, Error> {
+        Credential::from_pem(&[key, certificate, authorities].join("\n"))
+    }
+}
+
+impl Key {
+    /// Reads the key in the file at `path`. If there is none, generates one and stores it durably.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if the contents are invalid.
+    pub fn load_or_create(path: &Path) -> Result<Key, Error> {
+        match std::fs::read(path) {
+            Ok(text) => Key::from_der(pem::parse(text).map_err(invalid("private key"))?.contents()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let key = Key::generate()?;
+                save_private(path, &key.pem()).map(|()| key)
+            }
+            Err(source) => Err(Error::File { path: path.into(), source }),
+        }
+    }
+}
+
+fn save_private(path: &Path, text: &str) -> Result<(), Error> {
+    let write = || {
+        let temporary = path.with_added_extension("new");
+        // A file that already exists would keep its owner and mode.
+        let _ = std::fs::remove_file(&temporary);
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        std::fs::rename(&temporary, path)?;
+        File::open(std::path::absolute(path)?.parent().unwrap_or(Path::new("/")))?.sync_all()
+    };
+    write().map_err(|source| Error::File { path: path.into(), source })
 }

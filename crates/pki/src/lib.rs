@@ -17,7 +17,7 @@ mod tls;
 mod token;
 
 pub use authority::{Authority, Key};
-pub use certificate::{Certificate, Fingerprint};
+pub use certificate::{Certificate, Fingerprint, key_id};
 pub use credential::Credential;
 pub use identity::{Identity, Subject};
 pub use rustls;

@@ -87,7 +87,8 @@ fn a_credential_file_is_private_and_reads_back() {
 #[test]
 fn a_truncated_token_is_refused() {
     let metads = vec!["10.0.0.1:7400".into(), "[fd00::2]:7400".into()];
-    let token = Token { metads, authority: Fingerprint::of(b"ca"), secret: Secret::generate() };
+    let token =
+        Token { metads, authority: Fingerprint::of(b"ca"), secret: Secret::generate(), node_only: true };
     let text = token.to_string();
     assert_eq!(format!(" {text}\n").parse::<Token>().unwrap(), token);
     assert!((0..text.len()).all(|len| text[..len].parse::<Token>().is_err()));

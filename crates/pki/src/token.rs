@@ -48,6 +48,8 @@ pub struct Token {
     pub authority: Fingerprint,
     /// Proves that an administrator has invited the host.
     pub secret: Secret,
+    /// The token can enroll a blockd, but not a metad. metad does not rely on this copy of the flag.
+    pub node_only: bool,
 }
 
 impl fmt::Display for Token {

@@ -140,10 +140,27 @@ impl ClusterHandle {
     }
 
     pub fn command(&self, args: &[&str]) -> Command {
-        let endpoints: Vec<String> = (1..=METADS).map(metad).collect();
+        // Like an administrator's machine, this process is outside the nodes' namespaces and connects over TLS.
         let mut c = Command::new(self.binaries.join("blockctl"));
-        c.args(["--yes", "--format", "json", "--endpoint", &endpoints.join(",")]).args(args);
+        c.args(["--yes", "--format", "json", "--config"])
+            .arg(self.dir.join("admin/blockctl.toml"))
+            .args(args);
         c
+    }
+
+    /// Runs blockctl through the local socket of metad `n`, as soon as that responds.
+    fn ctl_on(&self, n: u32, args: &[&str]) -> Result<Value> {
+        let socket = std::path::absolute(self.process_dir(Process::Metad(n)).join("admin.sock"))?;
+        let text = until_ready(|| {
+            let mut c = Command::new(self.binaries.join("blockctl"));
+            output(c.args(["--format", "json", "--endpoint"]).arg(&socket).args(args), COMMAND_TIMEOUT)
+        })?;
+        serde_json::from_str(&text).with_context(|| format!("not JSON: {text}"))
+    }
+
+    fn token(&self, options: &[&str]) -> Result<String> {
+        let response = self.ctl_on(1, &[&["cluster", "token"], options].concat())?;
+        Ok(response["token"].as_str().with_context(|| format!("no token: {response}"))?.to_owned())
     }
 }
 
@@ -229,20 +246,23 @@ impl Cluster {
         };
         for n in 1..=METADS {
             let text = format!(
-                "id = {n}\nstate_dir = \"state\"\naddress = \"{}\"\ninsecure_network = true\n",
+                "id = {n}\nstate_dir = \"state\"\naddress = \"{}\"\nadmin_socket = \"admin.sock\"\n",
                 metad(n)
             );
             c.configure(Process::Metad(n), &text)?;
         }
-        let token = c.init()?;
+        c.init()?;
         let metads: Vec<String> = (1..=METADS).map(|n| format!("\"{}\"", metad(n))).collect();
         for n in 1..=nodes {
             let text = format!(
-                "name = \"n{n}\"\ntoken = \"{token}\"\nstate_dir = \"state\"\ndata_address = \"{}:7420\"\n\
-                 nbd_socket = \"nbd.sock\"\nadmin_socket = \"admin.sock\"\nmetad = [{}]\ninsecure_network = true\n",
+                "name = \"n{n}\"\nstate_dir = \"state\"\ndata_address = \"{}:7420\"\n\
+                 nbd_socket = \"nbd.sock\"\nadmin_socket = \"admin.sock\"\nmetad = [{}]\n",
                 address(n),
                 metads.join(", ")
             );
+            let state = c.handle.process_dir(Process::Blockd(n)).join("state");
+            std::fs::create_dir_all(&state)?;
+            std::fs::write(state.join("join-token"), c.handle.token(&["--node-only"])?)?;
             c.configure(Process::Blockd(n), &text)?;
             // This waits until the node has joined, so node IDs match the numbers in the node names.
             c.add_drive(n)?;
@@ -273,15 +293,20 @@ impl Cluster {
         Ok(())
     }
 
-    /// Initializes the cluster and returns the join token.
-    fn init(&self) -> Result<String> {
-        let others: Vec<String> = (2..=METADS).map(|n| format!("{n}={}", metad(n))).collect();
-        let mut args = vec!["cluster", "init", "--name", "jepsen-like"];
-        args.extend(others.iter().flat_map(|o| ["--metad", o]));
-        let response = until_ready(|| self.handle.ctl(&args))?;
+    /// Initializes the cluster, makes all metads voters, and creates the user for further commands.
+    fn init(&self) -> Result<()> {
+        let handle = &self.handle;
+        handle.ctl_on(1, &["cluster", "init", "--name", "jepsen-like", "--node-name", "n1"])?;
+        for n in 2..=METADS {
+            handle.ctl_on(n, &["cluster", "join", &handle.token(&[])?, "--node-name", &format!("n{n}")])?;
+            handle.ctl_on(1, &["cluster", "promote", &n.to_string()])?;
+        }
+        handle.ctl_on(
+            1,
+            &["user", "create", "admin", "--output", &handle.dir.join("admin").to_string_lossy()],
+        )?;
         // Disable the trash, so that deletions free space immediately.
-        self.handle.ctl(&["cluster", "config", "set", "trash=0"])?;
-        Ok(response["token"].as_str().with_context(|| format!("no token: {response}"))?.to_owned())
+        handle.ctl(&["cluster", "config", "set", "trash=0"]).map(drop)
     }
 
     fn add_drive(&self, n: u32) -> Result<()> {
@@ -419,7 +444,7 @@ fn signal(child: &Child, signal: Signal) -> Result<()> {
 }
 
 /// Retries a command until a newly started daemon accepts it.
-fn until_ready(mut attempt: impl FnMut() -> Result<Value>) -> Result<Value> {
+fn until_ready<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let until = Instant::now() + READY_TIMEOUT;
     loop {
         match attempt() {

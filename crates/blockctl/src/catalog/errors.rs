@@ -5,7 +5,8 @@ use super::Entry;
 /// All error codes, in ascending order.
 ///
 /// The hundreds group them by topic: 10xx general, 11xx nodes and drives, 12xx volumes, 14xx snapshots, 15xx
-/// clones, jobs and the trash, 16xx policies, 17xx metadata recovery, and 19xx tools and connections.
+/// clones, jobs and the trash, 16xx policies, 17xx metadata recovery, 19xx tools and connections, and 21xx
+/// certificates and access.
 pub const ERRORS: &[Entry] = entries! {
     /// The metad that received the request does not belong to a cluster. Create one with
     /// `blockctl cluster init`.
@@ -15,8 +16,8 @@ pub const ERRORS: &[Entry] = entries! {
     /// `blockctl cluster join`.
     E1002 "Cluster already exists"
 
-    /// The token is mistyped or belongs to another cluster. `blockctl cluster token` prints the token
-    /// that nodes and metads need in order to join.
+    /// A token enrolls one host, and expires after an hour by default. A `--node-only` token cannot enroll
+    /// a metad. Create another on a host of the cluster with `blockctl cluster token`.
     E1003 "Invalid join token"
 
     /// `blockctl cluster config get` lists the cluster-wide settings. The settings of a single node are
@@ -320,10 +321,8 @@ pub const ERRORS: &[Entry] = entries! {
     /// `blockctl cluster adopt`, and then the clone.
     E1702 "Parent must be adopted first"
 
-    /// `blockctl cluster recover-from-drives` waits for a running node that belongs to the cluster given
-    /// with `--cluster`, and none contacted the metad. Nothing was changed. If nodes of another cluster
-    /// did, the ID is probably mistyped, and the `cause` line gives theirs. Otherwise start a node, and
-    /// check `metad` in its `blockd.toml`. `--offline` skips this check.
+    /// `cluster recover-from-drives` compares `--cluster` with the ID of the node on the same host, because no
+    /// node could join after a typo. On a host without a node, check the ID yourself and add `--offline`.
     E1784 "No node confirms the cluster ID"
 
     /// Either no member of a cluster responds at the given addresses, or the metads respond but have no
@@ -335,10 +334,6 @@ pub const ERRORS: &[Entry] = entries! {
     /// Only the leader serves requests. The error includes the leader's address if it is known.
     /// `blockctl` and the client library follow this redirect automatically.
     E1901 "metad is not the leader"
-
-    /// `blockctl cluster init` reached all metads at first, but a majority of them then stopped
-    /// responding. Start them, and run the command again.
-    E1902 "No leader was elected"
 
     /// `blockctl cluster init` and `blockctl cluster join` contact each new metad before they add it.
     /// Nothing was changed. Start the metad, and check its address.
@@ -396,11 +391,6 @@ pub const ERRORS: &[Entry] = entries! {
     /// The data that metad received is not a backup, is damaged, or was written by a newer metad. Use
     /// another backup, or run the version of metad that wrote this one.
     E1916 "metad cannot restore the backup"
-
-    /// The restore or recovery itself succeeded, and the cluster is running with the metads that did
-    /// join. Do not repeat it, and do not delete any state. Start the metad that the message names, and
-    /// run the `blockctl cluster join` command from the `fix` line.
-    E1917 "A metad did not join the restored cluster"
 
     /// The command line is invalid. Add `--help` to a command to see its arguments and examples.
     E1920 "Invalid usage"
@@ -552,4 +542,40 @@ pub const ERRORS: &[Entry] = entries! {
     ///
     /// The exit code is 21 instead of 20 if a metad received the request and did not respond.
     E1984 "The metads have lost their quorum"
+
+    /// Over TCP, metad serves only clients with a certificate of the cluster. On a host of the cluster, run
+    /// `blockctl` as root without `--endpoint`. For other machines, create a certificate with
+    /// `blockctl user create`. See `docs/guides/security.md`.
+    E2100 "Client certificate required"
+
+    /// Only users with the role `admin` and metads can administer the cluster. A node can act only as itself,
+    /// and a user with the role `nbd` can only open volumes.
+    E2101 "Certificate does not permit the request"
+
+    /// The user was deleted or has a newer certificate, or the node or metad was removed or replaced. A user
+    /// needs `blockctl user create`. A host needs an empty state directory and `blockctl cluster join`.
+    E2102 "Certificate was revoked"
+
+    /// None of the metads that the token lists responded as the leader. The `cause` line has the result for each.
+    /// Check that port 7400 is open and that the clock of this host is right. A token also stops working when
+    /// the certificate authority is replaced.
+    E2103 "Cannot reach the cluster to join"
+
+    /// `blockctl cluster metads` lists the enrolled metads. If the host was reinstalled, remove its old metad with
+    /// `blockctl cluster leave`, and join again. Otherwise, choose another name with `--node-name`.
+    E2104 "Metad is already enrolled"
+
+    /// `blockctl` looks for the socket of a local metad, then at `BLOCKD_ENDPOINT`, and then for a configuration
+    /// file. On a host of the cluster, check `systemctl status metad`. Elsewhere, copy the directory that
+    /// `blockctl user create` wrote to `~/.config/blockd`.
+    E2105 "No cluster found"
+
+    /// Every daemon must learn of the new authority before the old one is retired. The cluster works normally
+    /// until then. A daemon that is down during `blockctl cluster rotate-ca --force` cannot connect afterwards:
+    /// run `blockctl cluster join` with a new token on its host.
+    E2106 "Rotation is waiting for daemons"
+
+    /// The configuration file must have the keys `endpoints` and `certificates`, and the directory that it names
+    /// must hold `client-key.pem`, `client-cert.pem` and `ca-cert.pem`.
+    E2107 "Invalid configuration file or credential"
 };

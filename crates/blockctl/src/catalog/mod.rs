@@ -80,7 +80,10 @@ mod tests {
         // Dates, such as those in the help text, stay in one piece because `-` does not split words.
         let words = source.split(|c: char| !c.is_alphanumeric() && !"_-".contains(c));
         let errors = words
-            .filter(|word| word.parse::<u32>().is_ok_and(|number| (1001..2000).contains(&number)))
+            .filter(|word| {
+                word.parse::<u32>()
+                    .is_ok_and(|number| (1001..2000).contains(&number) || (2100..2600).contains(&number))
+            })
             .filter(|word| !NOT_ERROR_CODES.contains(word))
             .map(|word| format!("E{word}"));
         let health = source.split('"').filter(|literal| {

@@ -16,6 +16,7 @@ mod load;
 mod node;
 mod policy;
 pub mod snapshot;
+mod user;
 pub mod volume;
 
 use crate::context::Context;
@@ -65,6 +66,9 @@ pub enum Command {
     /// Manage policies that create and expire snapshots on a schedule.
     #[command(subcommand, after_help = examples!("policy list"))]
     Policy(policy::Command),
+    /// Create, list and delete the certificates of administrators and NBD clients.
+    #[command(subcommand, after_help = examples!("user create ann --output ann"))]
+    User(user::Command),
     Events(cluster::Events),
     /// List, follow and cancel background jobs.
     #[command(subcommand, after_help = examples!("job list"))]
@@ -99,6 +103,7 @@ impl Command {
             Command::Volume(command) => command.run(context),
             Command::Snapshot(command) => command.run(context),
             Command::Policy(command) => block_on(command.run(context)),
+            Command::User(command) => block_on(command.run(context)),
             Command::Events(args) => block_on(args.run(context)),
             Command::Job(command) => block_on(command.run(context)),
             Command::Load(args) => args.run(context),

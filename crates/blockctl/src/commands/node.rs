@@ -23,7 +23,7 @@ pub enum Command {
     },
     /// Register a node in advance, and print the settings for its blockd.toml.
     ///
-    /// A node that has the join token in its blockd.toml registers itself and does not need this command.
+    /// `cluster join` does not need this. The node still needs a join token to obtain its certificate.
     #[command(after_help = examples!("node add storage4 --zone rack2"))]
     Add {
         /// Name of the new node.
@@ -191,7 +191,7 @@ async fn readmit(context: &Context, node: String) -> Result<Output> {
         context.destructive_change(&format!("let a new host take the place of node {node}"), &node)?;
     let request = v1::ReadmitNodeRequest { node: node.clone(), request_id: request_id() };
     change.send(request, Rpc::readmit_node).await?;
-    let text = format!("Readmitted node {node}. Start its blockd with the join token and an empty state_dir");
+    let text = format!("Readmitted node {node}. Run `blockctl cluster join` with a new token on its host");
     Ok(change.report(Output::message("node.readmit/1", text)))
 }
 

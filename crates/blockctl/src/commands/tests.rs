@@ -74,7 +74,7 @@ fn valid_command_lines_parse() {
         "blockctl snapshot export a@2 --output /f --resume",
         "blockctl snapshot export a@2 --from 1 /f",
         "blockctl snapshot import - b",
-        "blockctl cluster init --metad 2=10.0.0.2:7400 --metad 3=[::1]:7400",
+        "blockctl cluster set-address 2=10.0.0.2:7400 3=[::1]:7400",
         "blockctl load check nbd+unix:///v?socket=/s /l",
     ] {
         parse(line).unwrap_or_else(|e| panic!("{line}: {e}"));
@@ -104,10 +104,10 @@ fn invalid_command_lines_are_usage_errors() {
         "blockctl snapshot import /f",
         "blockctl snapshot protect a@1 --until 2026-02-30",
         "blockctl snapshot protect a@1 --until 99999999999999d",
-        "blockctl cluster init --metad 2=10.0.0.2",
-        "blockctl cluster init --metad 0=10.0.0.2:7400",
-        "blockctl cluster init --metad 2=10.0.0.2:74000",
-        "blockctl cluster join t --id 2 --address m2",
+        "blockctl cluster set-address 2=10.0.0.2",
+        "blockctl cluster set-address 0=10.0.0.2:7400",
+        "blockctl cluster set-address 2=10.0.0.2:74000",
+        "blockctl user create ann --role root --output ann",
         "blockctl load nbd+unix:///v?socket=/s --log /l --secs 18446744073709551615",
         "blockctl load nbd+unix:///v?socket=/s --log /l --reconnect=18446744073709551615",
     ] {

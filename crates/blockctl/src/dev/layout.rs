@@ -4,7 +4,7 @@
 //! creating.json   Exists while `dev up` creates the cluster. If it remains, the cluster is incomplete.
 //! cluster.json    The ClusterInfo. Written once all daemons are ready.
 //! metad.addrs     The metads' addresses, one per line, for the nodes to read.
-//! m1/             metad.toml, state/, log, pid
+//! m1/             metad.toml, state/, admin.sock, log, pid
 //! n1/             blockd.toml, state/, drive0, nbd.sock, admin.sock, log, pid
 //! ```
 
@@ -78,8 +78,6 @@ pub struct ClusterInfo {
     pub drive_size: u64,
     /// The cluster ID as 32 hexadecimal digits.
     pub cluster: String,
-    /// The join token.
-    pub token: String,
 }
 
 /// A directory that holds, or will hold, a development cluster.
@@ -120,6 +118,27 @@ impl DevCluster {
     #[must_use]
     pub fn admin_socket(&self, node: u32) -> PathBuf {
         self.daemon_dir(Daemon::node(node)).join("admin.sock")
+    }
+
+    /// Returns the path of a node's state directory.
+    #[must_use]
+    pub fn node_state_dir(&self, node: u32) -> PathBuf {
+        self.daemon_dir(Daemon::node(node)).join("state")
+    }
+
+    pub(super) fn metad_socket(&self, metad: Daemon) -> String {
+        self.daemon_dir(metad).join("admin.sock").display().to_string()
+    }
+
+    /// Returns the local sockets of all metads that have ever started.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`DevCluster::info`].
+    pub fn sockets(&self) -> Result<Vec<String>> {
+        self.info()?;
+        let socket = |metad| Ok(self.metad_address(metad)?.map(|_| self.metad_socket(metad)));
+        Daemon::metads().filter_map(|metad| socket(metad).transpose()).collect()
     }
 
     pub(super) fn daemon_dir(&self, daemon: Daemon) -> PathBuf {

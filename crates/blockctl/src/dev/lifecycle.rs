@@ -5,7 +5,7 @@ use super::process::{Process, ProcessState, Signal, Spawned, kill_child};
 use super::{DevError, Result, io_error};
 use api::v1;
 use api::v1::blockd_admin_client::BlockdAdminClient;
-use client::control::{self, Control, Rpc};
+use client::control::{self, Control, LocalRpc, Rpc};
 use std::time::{Duration, Instant};
 
 /// The time that a daemon may take to become ready.
@@ -40,11 +40,11 @@ pub async fn resolve(cluster: &DevCluster, names: &[String]) -> Result<Vec<Daemo
     Ok(selected)
 }
 
-/// Requests a metad's own status. Returns `None` if it does not respond, or if another metad has its port.
-async fn probe_metad(cluster: &DevCluster, metad: Daemon) -> Result<Option<(String, v1::MetadInfo)>> {
-    let Some(address) = cluster.metad_address(metad)? else { return Ok(None) };
-    let status = control::call_once(&address, PROBE_TIMEOUT, v1::MetadRequest {}, Rpc::metad).await.ok();
-    Ok(status.filter(|status| status.id == u64::from(metad.number)).map(|status| (address, status)))
+/// Requests a metad's address and own status. Returns `None` if it does not respond.
+async fn probe_metad(cluster: &DevCluster, metad: Daemon) -> Option<(String, v1::MetadInfo)> {
+    let (socket, request) = (cluster.metad_socket(metad), v1::MetadRequest::default());
+    let status = control::call_local(&socket, PROBE_TIMEOUT, request, LocalRpc::metad).await.ok()?;
+    Some((status.address.clone(), status))
 }
 
 /// Finds the metad that claims leadership in the highest term. A deposed leader may still claim an older one.
@@ -54,7 +54,7 @@ async fn find_leader(cluster: &DevCluster) -> Result<Daemon> {
         let mut newest = None;
         for metad in Daemon::metads() {
             if Process::find(cluster, metad)?.is_some_and(|process| process.state() == ProcessState::Running)
-                && let Some((_, status)) = probe_metad(cluster, metad).await?
+                && let Some((_, status)) = probe_metad(cluster, metad).await
                 && status.role == "leader"
             {
                 newest = newest.max(Some((status.term, metad)));
@@ -120,7 +120,7 @@ async fn spawn_and_wait(cluster: &DevCluster, daemons: &[Daemon], spawned: &mut 
         }
     }
     wait_for_metads(cluster, spawned).await?;
-    wait_for_nodes(cluster, &Control::new(cluster.endpoints()?, READY_TIMEOUT)?, spawned).await
+    wait_for_nodes(cluster, &Control::new(cluster.sockets()?, READY_TIMEOUT)?, spawned).await
 }
 
 /// Checks that [`down`] would accept the cluster.
@@ -201,7 +201,7 @@ async fn wait_for_each<T>(
 /// Waits until each spawned metad responds, and returns their addresses.
 pub(super) async fn wait_for_metads(cluster: &DevCluster, spawned: &mut [Spawned]) -> Result<Vec<String>> {
     let probe = async |metad| {
-        let address = probe_metad(cluster, metad).await?.map(|(address, _)| address);
+        let address = probe_metad(cluster, metad).await.map(|(address, _)| address);
         Ok(address.ok_or_else(|| "it does not respond".to_owned()))
     };
     wait_for_each(cluster, spawned, Role::Metad, probe).await

@@ -8,9 +8,11 @@ use super::lifecycle::{POLL_INTERVAL, READY_TIMEOUT, start, wait_for_metads, wai
 use super::process::{Spawned, kill_child, sibling_program};
 use super::{DevError, Result, io_error};
 use api::v1;
-use client::control::{Control, Rpc, request_id};
+use client::control::{Control, LocalRpc, Rpc, call_local, request_id};
 use proto::limits::{JOURNAL_DIVISOR, JOURNAL_MAX, JOURNAL_MIN};
+use std::fs::DirBuilder;
 use std::io::Write;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -71,7 +73,7 @@ pub async fn up(cluster: &DevCluster, options: &Options) -> Result<ClusterInfo> 
         return Creation::begin(cluster, nodes)?.run(drive_size, &options.settings).await;
     };
     start(cluster, &Daemon::all(info.nodes)).await?;
-    apply_settings(&Control::new(cluster.endpoints()?, READY_TIMEOUT)?, &options.settings).await?;
+    apply_settings(&Control::new(cluster.sockets()?, READY_TIMEOUT)?, &options.settings).await?;
     Ok(info)
 }
 
@@ -141,12 +143,7 @@ impl<'a> Creation<'a> {
             self.spawned.push(Spawned::new(cluster, metad)?);
         }
         let addresses = wait_for_metads(cluster, &mut self.spawned).await?;
-        let control = Control::new(addresses.clone(), READY_TIMEOUT)?;
-        let member = |(id, address)| v1::MetadMember { id, address, voter: true, matched: None };
-        let members = (1..).zip(addresses.clone()).map(member).collect();
-        let request = v1::InitRequest { name: "dev".into(), members, request_id: request_id() };
-        let created = control.call(request, Rpc::init).await?;
-        let cluster_id = hex::encode(&created.cluster);
+        let (control, cluster_id) = form_group(cluster).await?;
         // Development drives are small, so by default, deleting a volume frees its space at once.
         if settings.iter().all(|(key, _)| key != "trash") {
             apply_settings(&control, &[("trash".into(), "0".into())]).await?;
@@ -158,6 +155,11 @@ impl<'a> Creation<'a> {
             let request =
                 v1::AddNodeRequest { name, zone: String::new(), data_address, request_id: request_id() };
             control.call(request, Rpc::add_node).await?;
+            let token =
+                control.call(v1::TokenRequest { ttl_ms: 0, node_only: true }, Rpc::token).await?.token;
+            let state_dir = cluster.node_state_dir(node);
+            DirBuilder::new().recursive(true).mode(0o700).create(&state_dir).map_err(io_error(&state_dir))?;
+            write_durably(&state_dir.join("join-token"), &token)?;
             write_durably(&cluster.config(Daemon::node(node)), &blockd_config(node, &cluster_id))?;
             self.formatters.push((node, spawn_formatter(cluster, node, &cluster_id, drive_size)?));
         }
@@ -166,7 +168,7 @@ impl<'a> Creation<'a> {
             self.spawned.push(Spawned::new(cluster, Daemon::node(node))?);
         }
         wait_for_nodes(cluster, &control, &mut self.spawned).await?;
-        let info = ClusterInfo { nodes: self.nodes, drive_size, cluster: cluster_id, token: created.token };
+        let info = ClusterInfo { nodes: self.nodes, drive_size, cluster: cluster_id };
         write_json(&cluster.info_file(), &info)?;
         // The cluster exists from here on. A marker file that remains beside `cluster.json` is ignored.
         self.complete = true;
@@ -193,6 +195,21 @@ impl<'a> Creation<'a> {
     }
 }
 
+/// Creates the cluster on the first metad, and makes the others voters. Returns a client and the cluster ID.
+async fn form_group(cluster: &DevCluster) -> Result<(Control, String)> {
+    let sockets: Vec<String> = Daemon::metads().map(|metad| cluster.metad_socket(metad)).collect();
+    let request = v1::InitRequest { name: "dev".into(), host_name: "m1".into() };
+    let created = call_local(&sockets[0], READY_TIMEOUT, request, LocalRpc::init).await?;
+    let control = Control::new(sockets.clone(), READY_TIMEOUT)?;
+    for (metad, socket) in Daemon::metads().zip(&sockets).skip(1) {
+        let token = control.call(v1::TokenRequest::default(), Rpc::token).await?.token;
+        let request = v1::JoinRequest { token, name: metad.to_string() };
+        let id = call_local(socket, READY_TIMEOUT, request, LocalRpc::join).await?.id;
+        control.call(v1::AddMetadRequest { id, address: String::new() }, Rpc::add_metad).await?;
+    }
+    Ok((control, hex::encode(&created.cluster)))
+}
+
 async fn apply_settings(control: &Control, settings: &[(String, String)]) -> Result<()> {
     for (key, value) in settings.iter().cloned() {
         control.call(v1::SetConfigRequest { key, value, request_id: request_id() }, Rpc::set_config).await?;
@@ -202,7 +219,8 @@ async fn apply_settings(control: &Control, settings: &[(String, String)]) -> Res
 
 fn metad_config(id: u32) -> String {
     format!(
-        "id = {id}\nstate_dir = \"state\"\naddress = \"127.0.0.1:0\"\nmetrics_address = \"127.0.0.1:0\"\n"
+        "id = {id}\nstate_dir = \"state\"\nadmin_socket = \"admin.sock\"\naddress = \"127.0.0.1:0\"\n\
+         metrics_address = \"127.0.0.1:0\"\n"
     )
 }
 
@@ -298,8 +316,7 @@ mod tests {
     #[tokio::test]
     async fn an_existing_cluster_cannot_change_its_size() {
         let (_dir, cluster) = new_cluster();
-        let info =
-            ClusterInfo { nodes: 3, drive_size: 1 << 30, cluster: String::new(), token: String::new() };
+        let info = ClusterInfo { nodes: 3, drive_size: 1 << 30, cluster: String::new() };
         write_json(&cluster.info_file(), &info).unwrap();
         for (nodes, drive_size) in [(Some(4), None), (None, Some(2 << 30)), (Some(3), Some(2 << 30))] {
             let result = up(&cluster, &Options { nodes, drive_size, settings: Vec::new() }).await;

@@ -14,7 +14,7 @@ fn output_text(output: &Output) -> String {
 
 /// Creates the files of a one-node development cluster whose node `n1` is the process `pid`.
 fn fake_cluster(dir: &Path, pid: u32) {
-    let info = r#"{"nodes": 1, "drive_size": 1073741824, "cluster": "", "token": ""}"#;
+    let info = r#"{"nodes": 1, "drive_size": 1073741824, "cluster": ""}"#;
     std::fs::write(dir.join("cluster.json"), info).unwrap();
     for name in ["m1", "m2", "m3", "n1"] {
         std::fs::create_dir_all(dir.join(name)).unwrap();

@@ -180,7 +180,7 @@ impl Member {
                 return MetaResponse::Unavailable;
             }
         }
-        let response = self.metad.call(self.cluster, request).await;
+        let response = self.metad.call(request).await;
         let unknown =
             matches!(response, MetaResponse::Refused(MetaRefusal::UnknownNode | MetaRefusal::UnknownDrive));
         if unknown && matches!(request, MetaRequest::Heartbeat { .. }) {
@@ -214,7 +214,7 @@ impl Member {
         let request = MetaRequest::Stopped { node: self.node, process: self.process };
         let timeout = Duration::from_nanos(request.timeout().0);
         let (done, wait) = std::sync::mpsc::channel();
-        runtime.spawn(async move { done.send(self.metad.call(self.cluster, &request).await).is_ok() });
+        runtime.spawn(async move { done.send(self.metad.call(&request).await).is_ok() });
         if wait.recv_timeout(timeout) != Ok(MetaResponse::Ok) {
             tracing::info!(
                 "cannot report the shutdown to metad, which will see only that heartbeats have ended"

@@ -4,19 +4,23 @@
 //! does not tell whether the request took effect. That is safe because all requests are idempotent and the
 //! node retries them.
 
+use api::error::root_cause;
+use api::tls::Security;
+use api::v1::enrollment_service_client::EnrollmentServiceClient;
 use api::v1::node_service_client::NodeServiceClient;
 use api::v1::{
     DriveIds, ErrorDetail, NodeRequest, RegisterRequest, RegisterResponse, WatchEvent, WatchRequest,
 };
+use api::v1::{RenewRequest, RenewResponse};
+use pki::Tls;
 use proto::control::{MetaRequest, MetaResponse};
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Idle time before an HTTP/2 ping is sent, and also the timeout of that ping.
 const KEEPALIVE: Duration = Duration::from_secs(2);
 /// Delay before trying the next address after a failure.
@@ -57,6 +61,7 @@ impl Directory {
 pub struct MetadClient {
     directory: Mutex<Directory>,
     file: Option<PathBuf>,
+    tls: Tls,
 }
 
 /// The reason why a call to metad failed.
@@ -71,40 +76,16 @@ pub enum CallError {
     Refused { message: String, cause: String, fix: String },
 }
 
-/// Converts metad's refusal, and adapts advice that was written for blockctl to a node that registers.
-fn refused(ErrorDetail { code, message, mut cause, mut fix, .. }: ErrorDetail) -> CallError {
-    const NOT_FOUND: u32 = 1007;
-    const CLUSTER_MISMATCH: u32 = 1108;
-    if code == NOT_FOUND {
-        cause = "this node may have been removed from the cluster".into();
-        fix = "to rejoin as a new node, start blockd with an empty state_dir, the join token and no node_id"
-            .into();
-    } else if code == CLUSTER_MISMATCH {
-        fix = format!(
-            "if metad was just recovered, check its --cluster value for a typo and repeat the recovery \
-             (docs/guides/metadata-recovery.md). Otherwise check that `metad` lists the right servers, or, {fix}"
-        );
-    }
-    CallError::Refused { message, cause, fix }
-}
-
-/// Returns the message of the innermost error, which is the most specific one.
-fn cause(status: &Status) -> String {
-    let mut innermost: &dyn std::error::Error = status;
-    while let Some(source) = innermost.source() {
-        innermost = source;
-    }
-    if std::error::Error::source(status).is_some() {
-        innermost.to_string()
-    } else {
-        status.message().to_string()
-    }
+fn node_service(channel: Channel) -> NodeServiceClient<Channel> {
+    NodeServiceClient::new(channel)
+        .max_decoding_message_size(api::MESSAGE_MAX)
+        .max_encoding_message_size(api::MESSAGE_MAX)
 }
 
 impl MetadClient {
     /// Creates a client. `file` optionally lists further addresses, one per line, and may change later.
     #[must_use]
-    pub fn new(addresses: Vec<String>, file: Option<PathBuf>) -> MetadClient {
+    pub fn new(addresses: Vec<String>, file: Option<PathBuf>, tls: Tls) -> MetadClient {
         let directory = Mutex::new(Directory {
             configured: addresses.clone(),
             members: Vec::new(),
@@ -114,9 +95,15 @@ impl MetadClient {
             last_success: None,
             failed: HashMap::new(),
         });
-        let metad = MetadClient { directory, file };
+        let metad = MetadClient { directory, file, tls };
         metad.reload();
         metad
+    }
+
+    /// Returns the node's credential.
+    #[must_use]
+    pub fn tls(&self) -> &Tls {
+        &self.tls
     }
 
     fn directory(&self) -> MutexGuard<'_, Directory> {
@@ -182,28 +169,20 @@ impl MetadClient {
         self.directory().failed.insert(address.into(), reason);
     }
 
-    /// Returns the address of the presumed leader and a client for it.
-    fn current_client(&self) -> Option<(String, NodeServiceClient<Channel>)> {
+    /// Returns the address of the presumed leader and a channel to it.
+    fn current_channel(&self) -> Option<(String, Channel)> {
         let mut directory = self.directory();
         let address = directory.addresses.get(directory.current)?.clone();
         let channel = match directory.channels.get(&address) {
             Some(c) => c.clone(),
             None => {
-                let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
-                let channel = endpoint
-                    .connect_timeout(CONNECT_TIMEOUT)
-                    .tcp_nodelay(true)
-                    .http2_keep_alive_interval(KEEPALIVE)
-                    .keep_alive_timeout(KEEPALIVE)
-                    .connect_lazy();
+                let channel =
+                    api::tls::channel(&address, Security::AnyMetad(self.tls.clone()), KEEPALIVE).ok()?;
                 directory.channels.insert(address.clone(), channel.clone());
                 channel
             }
         };
-        let client = NodeServiceClient::new(channel)
-            .max_decoding_message_size(api::MESSAGE_MAX)
-            .max_encoding_message_size(api::MESSAGE_MAX);
-        Some((address, client))
+        Some((address, channel))
     }
 
     fn note_success(&self, address: &str) {
@@ -231,8 +210,10 @@ impl MetadClient {
     async fn handle_failure(&self, address: &str, status: &Status) -> Result<(), CallError> {
         let detail = api::error::detail(status);
         let leader = detail.as_ref().and_then(|d| d.leader.clone());
-        if let Some(detail) = detail.filter(|d| d.code != api::error::NOT_LEADER && d.leader.is_none()) {
-            return Err(refused(detail));
+        if let Some(ErrorDetail { message, cause, fix, .. }) =
+            detail.filter(|d| d.code != api::error::NOT_LEADER && d.leader.is_none())
+        {
+            return Err(CallError::Refused { message, cause, fix });
         }
         if !matches!(
             status.code(),
@@ -242,7 +223,7 @@ impl MetadClient {
             return Err(CallError::Refused { message, cause, fix: "check blockd's configuration".into() });
         }
         tracing::debug!(metad = address, status = %status.message(), "metad call failed; trying the next address");
-        self.note_failure(address, cause(status));
+        self.note_failure(address, root_cause(status));
         let redirected = leader.as_ref().is_some_and(|l| !l.is_empty());
         self.advance(address, leader);
         if !redirected {
@@ -255,17 +236,13 @@ impl MetadClient {
     }
 
     /// Retries `call` until the leader responds, a metad refuses it, or `limit` has passed.
-    async fn with_leader<A, F>(
-        &self,
-        limit: Duration,
-        call: impl Fn(NodeServiceClient<Channel>) -> F,
-    ) -> Result<A, CallError>
+    async fn with_leader<A, F>(&self, limit: Duration, call: impl Fn(Channel) -> F) -> Result<A, CallError>
     where
         F: Future<Output = Result<tonic::Response<A>, Status>>,
     {
         let deadline = tokio::time::Instant::now() + limit;
         loop {
-            let Some((address, client)) = self.current_client() else { return Err(CallError::Unavailable) };
+            let Some((address, client)) = self.current_channel() else { return Err(CallError::Unavailable) };
             match tokio::time::timeout_at(deadline, call(client)).await {
                 Ok(Ok(response)) => {
                     self.note_success(&address);
@@ -286,13 +263,12 @@ impl MetadClient {
     }
 
     /// Sends one request and returns the response, or `Unavailable` on any failure.
-    pub async fn call(&self, cluster: proto::ClusterId, request: &MetaRequest) -> MetaResponse {
+    pub async fn call(&self, request: &MetaRequest) -> MetaResponse {
         let bytes = postcard::to_stdvec(request).expect("encoding to a vector cannot fail");
         let response = self
-            .with_leader(Duration::from_nanos(request.timeout().0), |mut c| {
+            .with_leader(Duration::from_nanos(request.timeout().0), |c| {
                 let (request, wall_ms) = (bytes.clone(), daemon::wall_ms());
-                let cluster = cluster.0.to_be_bytes().to_vec();
-                async move { c.call(NodeRequest { request, wall_ms, cluster }).await }
+                async move { node_service(c).call(NodeRequest { request, wall_ms }).await }
             })
             .await;
         match response {
@@ -302,6 +278,10 @@ impl MetadClient {
                     tracing::error!(%error, "cannot decode a response from metad; check that the versions match");
                     MetaResponse::Unavailable
                 })
+            }
+            // The node then registers again, and reports the reason for that refusal.
+            Err(CallError::Refused { .. }) if matches!(request, MetaRequest::Heartbeat { .. }) => {
+                MetaResponse::Refused(proto::control::MetaRefusal::UnknownNode)
             }
             Err(error) => {
                 tracing::debug!(%error, "request to metad failed");
@@ -316,20 +296,32 @@ impl MetadClient {
     /// Fails if metad refuses the node or if no leader responds within two seconds.
     pub async fn register(&self, request: &RegisterRequest) -> Result<RegisterResponse, CallError> {
         let response = self
-            .with_leader(Duration::from_secs(2), |mut c| {
+            .with_leader(Duration::from_secs(2), |c| {
                 let request = request.clone();
-                async move { c.register(request).await }
+                async move { node_service(c).register(request).await }
             })
             .await?;
         self.set_members(response.metad.clone());
         Ok(response)
     }
 
+    /// Asks whether the node needs new certificates.
+    ///
+    /// # Errors
+    /// Fails if metad refuses the node or if no leader responds within two seconds.
+    pub async fn renew(&self, request: &RenewRequest) -> Result<RenewResponse, CallError> {
+        self.with_leader(Duration::from_secs(2), |c| {
+            let request = request.clone();
+            async move { EnrollmentServiceClient::new(c).renew(request).await }
+        })
+        .await
+    }
+
     /// Returns those of `drives` that were removed from the cluster, or none if no leader responds.
     pub async fn removed_drives(&self, drives: Vec<u64>) -> Vec<u64> {
-        let response = self.with_leader(Duration::from_secs(2), |mut c| {
+        let response = self.with_leader(Duration::from_secs(2), |c| {
             let request = DriveIds { drives: drives.clone() };
-            async move { c.removed_drives(request).await }
+            async move { node_service(c).removed_drives(request).await }
         });
         response.await.map(|removed| removed.drives).unwrap_or_default()
     }
@@ -339,7 +331,8 @@ impl MetadClient {
     /// # Errors
     /// Fails if metad refuses the request or if no leader responds within two seconds.
     pub async fn watch(&self, request: WatchRequest) -> Result<Streaming<WatchEvent>, CallError> {
-        self.with_leader(Duration::from_secs(2), |mut c| async move { c.watch(request).await }).await
+        self.with_leader(Duration::from_secs(2), |c| async move { node_service(c).watch(request).await })
+            .await
     }
 }
 
@@ -347,8 +340,18 @@ impl MetadClient {
 mod tests {
     use super::*;
 
+    fn new_client(addresses: Vec<String>, file: Option<PathBuf>) -> MetadClient {
+        let (cluster, key) = (proto::ClusterId(1), pki::Key::generate().unwrap());
+        let authority = pki::Authority::create(cluster).unwrap();
+        let identity = pki::Identity { cluster, subject: pki::Subject::Node(proto::NodeId(1)) };
+        let certificate =
+            authority.issue(&identity, &key.public_key(), &[], std::time::SystemTime::now()).unwrap();
+        let credential = pki::Credential::new(key, certificate, vec![authority.certificate]).unwrap();
+        MetadClient::new(addresses, file, Tls::new(credential).unwrap())
+    }
+
     fn client_with(n: usize) -> MetadClient {
-        MetadClient::new((0..n).map(|i| format!("m{i}:1")).collect(), None)
+        new_client((0..n).map(|i| format!("m{i}:1")).collect(), None)
     }
     fn current(client: &MetadClient) -> String {
         let directory = client.directory();
@@ -371,10 +374,9 @@ mod tests {
     #[test]
     fn call_fails_promptly_when_no_metad_is_reachable() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let client = MetadClient::new(vec!["127.0.0.1:1".into(), "127.0.0.1:2".into()], None);
+        let client = new_client(vec!["127.0.0.1:1".into(), "127.0.0.1:2".into()], None);
         let started = Instant::now();
-        let response =
-            runtime.block_on(client.call(proto::ClusterId(1), &MetaRequest::Volumes { name: None }));
+        let response = runtime.block_on(client.call(&MetaRequest::Volumes { name: None }));
         assert_eq!(response, MetaResponse::Unavailable);
         assert!(started.elapsed() < Duration::from_millis(1500), "{:?}", started.elapsed());
         let tried = client.describe_attempts();
@@ -387,10 +389,10 @@ mod tests {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = silent.local_addr().unwrap().to_string();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let client = MetadClient::new(vec![address.clone(), "127.0.0.1:2".into()], None);
+        let client = new_client(vec![address.clone(), "127.0.0.1:2".into()], None);
         let started = Instant::now();
         assert_eq!(
-            runtime.block_on(client.call(proto::ClusterId(1), &MetaRequest::Volumes { name: None })),
+            runtime.block_on(client.call(&MetaRequest::Volumes { name: None })),
             MetaResponse::Unavailable
         );
         assert!(started.elapsed() < Duration::from_millis(1500), "{:?}", started.elapsed());
@@ -404,7 +406,7 @@ mod tests {
 
     #[test]
     fn reported_members_replace_the_previous_ones() {
-        let client = MetadClient::new(vec!["a:1".into()], None);
+        let client = new_client(vec!["a:1".into()], None);
         client.set_members(vec!["a:1".into(), "b:1".into()]);
         client.set_members(vec!["a:1".into(), "c:1".into()]);
         assert_eq!(client.directory().addresses, ["a:1", "c:1"]);
@@ -416,7 +418,7 @@ mod tests {
     fn address_file_extends_the_list() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("metad");
-        let client = MetadClient::new(vec!["a:1".into()], Some(file.clone()));
+        let client = new_client(vec!["a:1".into()], Some(file.clone()));
         std::fs::write(&file, "b:2\na:1\nrubbish\n").unwrap();
         client.reload();
         assert_eq!(client.directory().addresses, ["a:1", "b:2"]);

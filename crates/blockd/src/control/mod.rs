@@ -6,6 +6,7 @@
 
 pub mod admin;
 mod change_bases;
+pub mod enrollment;
 mod health;
 pub mod member;
 pub mod metad_client;

@@ -5,11 +5,13 @@
 use crate::common;
 
 use api::v1::blockd_admin_client::BlockdAdminClient;
+use api::v1::enrollment_service_server::{EnrollmentService, EnrollmentServiceServer};
 use api::v1::node_service_server::{NodeService, NodeServiceServer};
 use api::v1::{
     AddDriveRequest, BlockdSessionsRequest, BlockdStatusRequest, NodeRequest, NodeResponse, RegisterRequest,
     RegisterResponse, ShutdownRequest, WatchEvent, WatchRequest,
 };
+use api::v1::{Certificates, EnrollRequest, EnrollResponse, RenewRequest, RenewResponse};
 use blockd::config::{Config, LogFormat};
 use blockd::shard::StopOutcome;
 use blockd::startup;
@@ -21,7 +23,7 @@ use proto::{BranchId, Geometry, NodeId, VolumeId};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, LazyLock, Mutex, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio_stream::Stream;
@@ -61,7 +63,41 @@ fn shut_down(config: &Config) {
 #[derive(Clone)]
 struct FakeMetad {
     leader: Option<String>,
+    address: String,
     registered: Arc<Mutex<Vec<RegisterRequest>>>,
+}
+
+static AUTHORITY: LazyLock<pki::Authority> =
+    LazyLock::new(|| pki::Authority::create(proto::ClusterId(CLUSTER)).unwrap());
+
+fn issue(subject: pki::Subject, public_key: &[u8]) -> Certificates {
+    let identity = pki::Identity { cluster: proto::ClusterId(CLUSTER), subject };
+    let expires = std::time::SystemTime::now() + Duration::from_secs(3600);
+    let certificate = AUTHORITY.issue(&identity, public_key, &[], expires).unwrap().der().to_vec();
+    Certificates { certificate, authorities: vec![AUTHORITY.certificate.der().to_vec()] }
+}
+
+/// Puts a join token for the metad at `address` into the state directory below `dir`.
+fn write_token(dir: &Path, address: String) {
+    let (authority, secret) = (AUTHORITY.certificate.fingerprint(), pki::Secret::generate());
+    let token = pki::Token { metads: vec![address], authority, secret, node_only: true };
+    std::fs::create_dir_all(dir.join("state")).unwrap();
+    std::fs::write(dir.join("state/join-token"), token.to_string()).unwrap();
+}
+
+#[tonic::async_trait]
+impl EnrollmentService for FakeMetad {
+    async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollResponse>, Status> {
+        if let Some(leader) = &self.leader {
+            return Err(api::error::not_leader(Some(leader.clone())));
+        }
+        let certificates = Some(issue(pki::Subject::Node(NodeId(5)), &request.get_ref().public_key));
+        let members = vec![api::v1::MetadMember { address: self.address.clone(), ..Default::default() }];
+        Ok(Response::new(EnrollResponse { certificates, members }))
+    }
+    async fn renew(&self, _: Request<RenewRequest>) -> Result<Response<RenewResponse>, Status> {
+        Ok(Response::new(RenewResponse::default()))
+    }
 }
 
 #[tonic::async_trait]
@@ -75,7 +111,7 @@ impl NodeService for FakeMetad {
         }
         let request = request.into_inner();
         let answer = RegisterResponse {
-            node: if request.node == 0 { 5 } else { request.node },
+            node: request.node,
             name: request.name.clone(),
             cluster: CLUSTER.to_be_bytes().to_vec(),
             ..RegisterResponse::default()
@@ -124,16 +160,30 @@ fn serve(leader: Option<String>) -> (String, Arc<Mutex<Vec<RegisterRequest>>>) {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     listener.set_nonblocking(true).unwrap();
-    let metad = FakeMetad { leader, registered: Arc::default() };
+    let metad = FakeMetad { leader, address: address.clone(), registered: Arc::default() };
+    let key = pki::Key::generate().unwrap();
+    let credential = issue(pki::Subject::Metad(1), &key.public_key()).with_key(key).unwrap();
     let registered = metad.registered.clone();
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async move {
             let listener = tokio::net::TcpListener::from_std(listener).unwrap();
-            let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
-            let service = NodeServiceServer::new(metad);
+            let acceptor = tokio_rustls::TlsAcceptor::from(pki::Tls::new(credential).unwrap().open_server());
+            // A plain copy of each connection stands in for tonic's own TLS support.
+            let (connections, incoming) = tokio::sync::mpsc::unbounded_channel::<std::io::Result<_>>();
+            tokio::spawn(async move {
+                while let Ok((tcp, _)) = listener.accept().await {
+                    let Ok(mut tls) = acceptor.accept(tcp).await else { continue };
+                    let (mut ours, theirs) = tokio::io::duplex(1 << 16);
+                    connections.send(Ok(theirs)).unwrap();
+                    tokio::spawn(async move { tokio::io::copy_bidirectional(&mut tls, &mut ours).await });
+                }
+            });
+            let incoming = tokio_stream::wrappers::UnboundedReceiverStream::new(incoming);
+            let service = NodeServiceServer::new(metad.clone());
             tonic::transport::Server::builder()
                 .add_service(service)
+                .add_service(EnrollmentServiceServer::new(metad))
                 .serve_with_incoming(incoming)
                 .await
                 .unwrap();
@@ -143,6 +193,7 @@ fn serve(leader: Option<String>) -> (String, Arc<Mutex<Vec<RegisterRequest>>>) {
 }
 
 fn config(dir: &Path, metad: Vec<String>) -> Config {
+    metad.iter().take(1).for_each(|address| write_token(dir, address.clone()));
     let list = metad.iter().map(|m| format!("\"{m}\"")).collect::<Vec<_>>().join(", ");
     let text = format!(
         "name = \"test\"\nstate_dir = \"state\"\nnbd_socket = \"nbd.sock\"\nadmin_socket = \"admin.sock\"\n\
@@ -230,7 +281,8 @@ fn node_joins_serves_reports_status_and_stops_cleanly() {
     assert_eq!(thread.join().unwrap(), StopOutcome::Clean);
     assert!(!config.nbd_socket.exists() && !config.admin_socket.exists());
     let requests = registered.lock().unwrap();
-    assert_eq!(requests[0].node, 0, "the first registration is a join");
+    assert_eq!(requests[0].process, 0, "the first registration is a join");
+    assert!(!dir.path().join("state/join-token").exists());
     let last = requests.last().unwrap();
     assert_eq!((last.node, last.drives.len()), (5, 1));
     assert_eq!(last.drives[0].drive, drive.0);
@@ -288,18 +340,13 @@ fn healthz_lists_each_problem_with_cause_and_remedy() {
 #[test]
 fn node_accepts_no_clients_before_it_has_joined() {
     let dir = tempfile::tempdir().unwrap();
-    let closed_port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = closed_port.local_addr().unwrap();
-    drop(closed_port);
-    let mut config = config(dir.path(), vec![address.to_string()]);
-    let list = dir.path().join("metads");
-    config.metad_file = Some(list.clone());
+    let config = config(dir.path(), Vec::new());
     let (thread, _events) = start_daemon(&config, |_| {});
     wait_for(dir.path().join("state/data.addr"));
     std::thread::sleep(Duration::from_millis(300));
     assert!(!config.nbd_socket.exists() && !config.admin_socket.exists(), "the sockets are not bound yet");
     let (metad, _) = serve(None);
-    std::fs::write(&list, metad).unwrap();
+    write_token(dir.path(), metad);
     wait_for(dir.path().join("state/admin.addr"));
     Guest::open(&config.nbd_socket).write(0, &[1; 4096]);
     shut_down(&config);

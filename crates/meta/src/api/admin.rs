@@ -29,8 +29,10 @@ pub struct ShrinkOptions {
 #[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
 pub enum AdminRequest {
     // The cluster.
-    /// Initializes the cluster. The I/O layer generates `cluster` and `token` randomly.
-    ClusterInit { cluster: ClusterId, name: String, token: String },
+    /// Initializes the cluster. The I/O layer generates `cluster` randomly.
+    ClusterInit { cluster: ClusterId, name: String },
+    /// Changes who has access to the cluster.
+    Access(crate::access::AccessOp),
     /// Returns the cluster's health and totals.
     ClusterStatus,
     /// Returns all settings.
@@ -41,14 +43,13 @@ pub enum AdminRequest {
     Events { after: u64, limit: usize },
 
     // Nodes and drives.
-    /// Adds a node. `token` is set if the node joins by itself.
+    /// Adds a node.
     NodeAdd {
         name: String,
         zone: String,
         address: String,
-        /// Random ID from the node's state directory. 0 accepts the first process that registers.
+        /// The node's key ID. 0 accepts the first host that enrolls under the name.
         identity: u128,
-        token: Option<String>,
     },
     /// Registers a blockd process of an existing node.
     NodeRegister { node: NodeId, zone: String, address: String, identity: u128, process: ProcessNumber },
@@ -264,8 +265,8 @@ pub enum AdminResponse {
     Done,
     /// The request was a dry run, and its command would have succeeded.
     DryRunPassed,
-    /// The new cluster's ID and join token.
-    ClusterCreated { cluster: ClusterId, token: String },
+    /// The new cluster's ID.
+    ClusterCreated { cluster: ClusterId },
     /// The cluster's status.
     Cluster(Box<ClusterView>),
     /// Settings as pairs of key and formatted value.
@@ -314,4 +315,6 @@ pub enum AdminResponse {
     Orphans(Vec<OrphanView>),
     /// Branches that were found on drives after a restore.
     Found(Vec<FoundView>),
+    /// The daemon that a token has enrolled.
+    Enrolled(crate::access::Enrolled),
 }

@@ -32,6 +32,8 @@ pub struct Command {
     pub uptime_ms: u64,
     /// The client's request ID. If it is set, the response is cached and returned again for duplicates.
     pub request: Option<RequestId>,
+    /// Who requested the operation, for the event log. `None` if the cluster acts by itself.
+    pub caller: Option<String>,
     /// The operation to apply.
     pub op: Op,
 }
@@ -101,12 +103,7 @@ pub struct SnapshotItem {
 pub enum Op {
     // The cluster.
     /// Initializes the cluster.
-    ClusterInit {
-        cluster: ClusterId,
-        name: String,
-        /// The secret that nodes present to join.
-        token: String,
-    },
+    ClusterInit { cluster: ClusterId, name: String },
     /// Changes one cluster setting.
     SettingSet { setting: Setting },
     /// Only records the command's clocks, so that the uptime of an idle cluster survives a restart.
@@ -119,10 +116,8 @@ pub enum Op {
         zone: String,
         /// Data network address, as `host:port`.
         address: String,
-        /// Random ID from the node's state directory. It makes a repeated join idempotent.
+        /// The node's key ID, or 0 if an administrator adds the node in advance.
         identity: u128,
-        /// The join token. `None` if an administrator adds the node.
-        token: Option<String>,
     },
     /// Starts or stops moving all replicas off a node.
     NodeDrain { node: NodeId, drain: bool },
@@ -430,6 +425,8 @@ pub enum Op {
     HandOver { branch: BranchId, epoch: Epoch, to: NodeId },
     /// Releases a node that is down from its state directory, so that a reinstalled host can register as it.
     NodeReadmit { node: NodeId },
+    /// Changes who has access to the cluster.
+    Access(crate::access::AccessOp),
 }
 
 impl Op {

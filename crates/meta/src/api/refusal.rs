@@ -55,7 +55,7 @@ pub enum AdminRefusal {
     NoCluster,
     /// The cluster is already initialized.
     ClusterExists { name: String },
-    /// The join token is wrong.
+    /// The join token is unknown, has expired or was used by another daemon.
     BadToken,
     /// No setting has this key. `known` lists the valid keys.
     UnknownSetting { key: String, known: Vec<String> },
@@ -219,6 +219,8 @@ pub enum AdminRefusal {
     ParentNotAdopted { name: String, branch: BranchId },
     /// Like `HasClones`, for a volume in the trash.
     TrashedHasClones { name: String, clones: Vec<String> },
+    /// A change of access was refused.
+    Access(crate::access::AccessRefusal),
 }
 
 impl AdminRefusal {
@@ -228,6 +230,7 @@ impl AdminRefusal {
             AdminRefusal::NoCluster => 1001,
             AdminRefusal::ClusterExists { .. } => 1002,
             AdminRefusal::BadToken => 1003,
+            AdminRefusal::Access(refusal) => refusal.codes().0,
             AdminRefusal::UnknownSetting { .. } => 1004,
             AdminRefusal::BadSetting { .. } | AdminRefusal::BadSwitch { .. } => 1005,
             AdminRefusal::WarnAboveFull { .. } => 1076,
@@ -359,6 +362,7 @@ impl AdminRefusal {
             | AdminRefusal::SealAborted { .. }
             | AdminRefusal::GroupNotReady { .. } => exit::FAILURE,
             AdminRefusal::TooManySnapshots { .. } | AdminRefusal::QuotaFull { .. } => exit::FULL,
+            AdminRefusal::Access(refusal) => refusal.codes().1,
             AdminRefusal::OutcomeUnknown => exit::UNKNOWN_OUTCOME,
         }
     }

@@ -15,6 +15,7 @@ impl AdminRefusal {
             AdminRefusal::NoCluster => "The cluster is not initialized".into(),
             AdminRefusal::ClusterExists { name } => format!("Cluster {name} already exists"),
             AdminRefusal::BadToken => "Invalid join token".into(),
+            AdminRefusal::Access(refusal) => refusal.text().0,
             AdminRefusal::UnknownSetting { key, .. } => format!("Unknown setting \"{key}\""),
             AdminRefusal::BadSetting { key, value, .. } | AdminRefusal::BadSwitch { key, value } => {
                 format!("Invalid value \"{value}\" for {key}")
@@ -178,7 +179,8 @@ impl AdminRefusal {
                 "a cluster must exist before nodes, drives or volumes are added".into()
             }
             AdminRefusal::ClusterExists { .. } => "a cluster can be initialized only once".into(),
-            AdminRefusal::BadToken => "a node needs the token printed by `cluster init` to join".into(),
+            AdminRefusal::BadToken => "the token has expired or has already been used".into(),
+            AdminRefusal::Access(refusal) => refusal.text().1.into(),
             AdminRefusal::UnknownSetting { known, .. } => format!("valid settings are {}", known.join(", ")),
             AdminRefusal::BadSetting { low, high, .. } => {
                 format!("the value must be between {low} and {high}")
@@ -350,7 +352,10 @@ impl AdminRefusal {
         match self {
             AdminRefusal::NoCluster => "blockctl cluster init".into(),
             AdminRefusal::ClusterExists { .. } => "blockctl cluster status".into(),
-            AdminRefusal::BadToken => "get the token with: blockctl cluster token".into(),
+            AdminRefusal::BadToken => {
+                "create another on a host of the cluster: blockctl cluster token".into()
+            }
+            AdminRefusal::Access(refusal) => refusal.text().2,
             AdminRefusal::UnknownSetting { .. } => "blockctl cluster config get".into(),
             AdminRefusal::BadSetting { key, low, .. } => {
                 // Remove spaces, so that the value is a single shell word.

@@ -593,6 +593,8 @@ pub struct EventView {
     pub kind: String,
     /// The message for the administrator.
     pub message: String,
+    /// Who requested the change, or `None` if the cluster acted by itself.
+    pub caller: Option<String>,
 }
 
 /// A condition for `volume wait --state`.

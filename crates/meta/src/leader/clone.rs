@@ -201,7 +201,13 @@ impl Service {
         let generation = state.branches()[&branch].generation;
         let op = Op::ForkPoint { volume, branch, generation, id, name };
         if self.dry_runs.contains(queued.token) {
-            let command = Command { at_ms: self.stamp_ms(), uptime_ms: self.uptime_ms(), request: None, op };
+            let command = Command {
+                at_ms: self.stamp_ms(),
+                uptime_ms: self.uptime_ms(),
+                request: None,
+                caller: None,
+                op,
+            };
             self.dry_runs.record(queued.token, command, None);
         } else {
             self.propose_internal(ProposalKey::ForkPoint(queued.token), op);

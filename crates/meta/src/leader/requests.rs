@@ -261,14 +261,13 @@ impl Service {
     fn admin_decision(&mut self, state: &MetaState, request: AdminRequest) -> Result<Decided, AdminRefusal> {
         let command = |op| Ok(Decided::Command(op));
         match request {
-            AdminRequest::ClusterInit { cluster, name, token } => {
-                command(Op::ClusterInit { cluster, name, token })
-            }
+            AdminRequest::ClusterInit { cluster, name } => command(Op::ClusterInit { cluster, name }),
+            AdminRequest::Access(op) => command(Op::Access(op)),
             AdminRequest::SettingSet { key, value } => {
                 command(Op::SettingSet { setting: Setting::parse(&key, &value)? })
             }
-            AdminRequest::NodeAdd { name, zone, address, identity, token } => {
-                command(Op::NodeAdd { name, zone, address, identity, token })
+            AdminRequest::NodeAdd { name, zone, address, identity } => {
+                command(Op::NodeAdd { name, zone, address, identity })
             }
             AdminRequest::NodeRegister { node, zone, address, identity, process } => {
                 command(Op::NodeRegister { node, zone, address, identity, process })

@@ -184,6 +184,8 @@ pub struct Service {
     pending: BTreeMap<Proposal, Waiter>,
     /// Internal proposals in flight. At most one is in flight for each key.
     pub(crate) internal: BTreeMap<Proposal, ProposalKey>,
+    /// The callers of the admin requests that await a response.
+    callers: BTreeMap<Token, String>,
     effects: VecDeque<ServiceEffect>,
     pub(crate) liveness: Liveness,
     pub(crate) resyncs: Resyncs,
@@ -302,6 +304,12 @@ impl Service {
         self.finish_dry_runs(state);
     }
 
+    /// Names the caller of the admin request with this token, for the event log. Call it before delivering the
+    /// request.
+    pub fn set_caller(&mut self, token: Token, caller: String) {
+        self.callers.insert(token, caller);
+    }
+
     /// Returns the next effect to perform.
     #[must_use]
     pub fn poll(&mut self) -> Option<ServiceEffect> {
@@ -358,7 +366,11 @@ impl Service {
         self.next_proposal += 1;
         let proposal = Proposal(self.next_proposal);
         self.pending.insert(proposal, waiter);
-        let command = Command { at_ms: self.stamp_ms(), uptime_ms: self.uptime_ms(), request, op };
+        let caller = match waiter {
+            Waiter::Admin(token) => self.callers.get(&token).cloned(),
+            _ => None,
+        };
+        let command = Command { at_ms: self.stamp_ms(), uptime_ms: self.uptime_ms(), request, caller, op };
         match waiter {
             Waiter::Admin(token) if self.dry_runs.contains(token) => {
                 self.dry_runs.record(token, command, Some(proposal))
@@ -458,10 +470,12 @@ impl Service {
     }
     pub(crate) fn respond_to_admin(&mut self, token: Token, response: Result<AdminResponse, AdminRefusal>) {
         self.dry_runs.end(token);
+        self.callers.remove(&token);
         self.effects.push_back(ServiceEffect::RespondToAdmin { token, response: Some(response) });
     }
     pub(crate) fn respond_not_leader(&mut self, token: Token) {
         self.dry_runs.end(token);
+        self.callers.remove(&token);
         self.effects.push_back(ServiceEffect::RespondToAdmin { token, response: None });
     }
     pub(crate) fn push(&mut self, node: NodeId, update: WatchUpdate) {

@@ -61,6 +61,13 @@ impl MetaState {
         self.header.clock.uptime_ms
     }
 
+    /// Returns whether the wall clock, which now shows `wall_ms`, has run steadily for the last hour. It is
+    /// meaningful only on the leader, which commits a command at least once a minute.
+    pub fn is_clock_steady(&self, wall_ms: u64) -> bool {
+        let clock = &self.header.clock;
+        !clock.jumped_recently() && clock.wall_ms().abs_diff(wall_ms) <= JUMP_MIN_MS
+    }
+
     /// Takes both clocks from a command, and logs a jump of the wall clock.
     pub(super) fn advance_clock(&mut self, wall_ms: u64, uptime_ms: u64) {
         let clock = &mut self.header.clock;

@@ -25,6 +25,8 @@ pub struct EventRecord {
     pub at_ms: u64,
     /// The event and its details.
     pub kind: EventKind,
+    /// Who requested the change, or `None` if the cluster acted by itself.
+    pub caller: Option<String>,
 }
 
 /// How much attention an event needs.
@@ -107,12 +109,14 @@ pub enum EventKind {
     StaleAccepted { name: String, chunks: u64, since_ms: Option<u64>, snapshots: u64, reason: String },
     MigrationAllowed { name: String, from: String, to: String, force: Option<String> },
     HandedOver { name: String, from: String, to: String },
+    Access(crate::access::AccessEvent),
 }
 
 impl EventKind {
     /// Returns the name of the variant, which clients use to filter events.
     pub fn name(&self) -> &'static str {
         match self {
+            EventKind::Access(event) => event.name(),
             EventKind::ClusterCreated { .. } => "ClusterCreated",
             EventKind::SettingChanged { .. } => "SettingChanged",
             EventKind::ClockJumped { .. } => "ClockJumped",
@@ -215,6 +219,7 @@ impl fmt::Display for EventKind {
     #[expect(clippy::too_many_lines, reason = "one match arm per event kind")]
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            EventKind::Access(event) => event.fmt(f),
             EventKind::ClusterCreated { name } => write!(f, "Created cluster {name}"),
             EventKind::SettingChanged { key, value } => write!(f, "Set {key} to {value}"),
             EventKind::ClockJumped { from_ms, to_ms } => write!(
@@ -466,7 +471,7 @@ impl MetaState {
     pub(crate) fn log_event(&mut self, at_ms: u64, kind: EventKind) {
         self.header.last_event += 1;
         let number = self.header.last_event;
-        self.events.insert(number, EventRecord { at_ms, kind });
+        self.events.insert(number, EventRecord { at_ms, kind, caller: None });
         self.mark_dirty(Key::Event(number));
         while self.events.len() > EVENTS_MAX {
             if let Some((old, _)) = self.events.pop_first() {

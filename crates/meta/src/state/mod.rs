@@ -13,6 +13,7 @@
 //!   [`MetaState::load`] to rebuild an identical state.
 //! - A refused command changes nothing except the applied index, the clock and the response cache.
 
+pub mod access;
 pub(crate) mod apply;
 pub(crate) mod changelog;
 pub mod chunks;
@@ -85,6 +86,7 @@ pub struct MetaState {
     pub(crate) found: BTreeMap<(BranchId, DriveId), BranchInventory>,
     /// Removed drives and the time of removal (Unix ms). They cannot rejoin without being reformatted.
     pub(crate) removed: BTreeMap<DriveId, u64>,
+    access: access::Access,
     pub(crate) index: Index,
     /// The rows changed by the command being applied.
     dirty: BTreeSet<Key>,
@@ -117,6 +119,7 @@ impl PartialEq for MetaState {
             && self.frozen == other.frozen
             && self.found == other.found
             && self.removed == other.removed
+            && self.access == other.access
             && self.index == other.index
     }
 }
@@ -143,7 +146,9 @@ impl MetaState {
         self.advance_clock(command.at_ms, command.uptime_ms);
         let cached = command.request.and_then(|r| self.cached_response(r));
         let response = cached.unwrap_or_else(|| {
-            let response = self.dispatch(command);
+            let last_event = self.header.last_event;
+            let response = self.dispatch_op(command.at_ms, &command.op);
+            self.attribute_events(command, &response, last_event);
             if let Some(request) = command.request {
                 self.cache_response(request, &response);
             }

@@ -55,8 +55,6 @@ pub struct Cluster {
     pub id: ClusterId,
     /// Name chosen by the administrator.
     pub name: String,
-    /// Secret that a node must present to join.
-    pub token: String,
     /// When the cluster was initialized.
     pub created_ms: u64,
 }
@@ -81,7 +79,7 @@ pub struct Node {
     pub zone: String,
     /// Data network address, as `host:port`.
     pub address: String,
-    /// Random ID stored in the node's state directory. 0 until a process has registered as this node, and
+    /// The key ID of the node's certificate. 0 until a host has enrolled as this node, and
     /// again after the node was readmitted.
     pub identity: u128,
     /// The newest known blockd process on the node. The number increases with every restart.

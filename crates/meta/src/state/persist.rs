@@ -37,11 +37,16 @@ impl MetaState {
             Key::Snapshot(b, g) => self.snapshots.get(&(b, g)).map(encode),
             Key::PendingList(d, b) => self.pending_lists.get(&(d, b)).map(encode),
             Key::Job(j) => self.jobs.get(&j).map(encode),
+            Key::Access => self.has_access_row().then(|| encode(&self.access)),
             Key::Recovery => self.recovery.as_ref().map(encode),
             Key::Frozen(b) => self.frozen.get(&b).map(encode),
             Key::Found(b, d) => self.found.get(&(b, d)).map(encode),
             Key::Removed(d) => self.removed.get(&d).map(encode),
         }
+    }
+
+    fn has_access_row(&self) -> bool {
+        self.access != Default::default()
     }
 
     /// Returns all rows, table by table. They form a Raft snapshot or a backup.
@@ -69,6 +74,7 @@ impl MetaState {
             .chain(self.frozen.keys().map(|b| Key::Frozen(*b)))
             .chain(self.found.keys().map(|(b, d)| Key::Found(*b, *d)))
             .chain(self.removed.keys().map(|d| Key::Removed(*d)))
+            .chain(self.has_access_row().then_some(Key::Access))
             .map(|k| Row {
                 table: k.table(),
                 key: k.bytes(),
@@ -129,6 +135,7 @@ impl MetaState {
             Key::Snapshot(b, g) => drop(self.snapshots.insert((b, g), decode(value)?)),
             Key::PendingList(d, b) => drop(self.pending_lists.insert((d, b), decode(value)?)),
             Key::Job(j) => drop(self.jobs.insert(j, decode(value)?)),
+            Key::Access => self.access = decode(value)?,
             Key::Recovery => self.recovery = Some(decode(value)?),
             Key::Frozen(b) => drop(self.frozen.insert(b, decode(value)?)),
             Key::Found(b, d) => drop(self.found.insert((b, d), decode(value)?)),

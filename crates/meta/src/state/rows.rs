@@ -56,10 +56,12 @@ pub enum Table {
     Found = 23,
     /// The removal time of each removed drive.
     Removed = 24,
+    /// The single row of authorities, tokens, metads and users.
+    Access = 41,
 }
 impl Table {
     /// Every table.
-    pub const ALL: [Table; 22] = [
+    pub const ALL: [Table; 23] = [
         Table::Header,
         Table::Settings,
         Table::Nodes,
@@ -82,6 +84,7 @@ impl Table {
         Table::Frozen,
         Table::Found,
         Table::Removed,
+        Table::Access,
     ];
     /// Returns the table with the given on-disk number.
     pub fn from_number(n: u8) -> Option<Table> {
@@ -148,6 +151,7 @@ pub(crate) enum Key {
     Frozen(BranchId),
     Found(BranchId, DriveId),
     Removed(DriveId),
+    Access,
 }
 
 impl Key {
@@ -171,6 +175,7 @@ impl Key {
             Key::Policy(_) => Table::Policies,
             Key::PolicyUse(..) => Table::PolicyBindings,
             Key::Quota(_) => Table::Quotas,
+            Key::Access => Table::Access,
             Key::Recovery => Table::Recovery,
             Key::Frozen(_) => Table::Frozen,
             Key::Found(..) => Table::Found,
@@ -180,7 +185,7 @@ impl Key {
 
     pub(crate) fn bytes(self) -> Vec<u8> {
         match self {
-            Key::Head | Key::Settings | Key::Recovery => vec![0],
+            Key::Head | Key::Settings | Key::Recovery | Key::Access => vec![0],
             Key::Node(n) => n.0.to_be_bytes().to_vec(),
             Key::Drive(d) | Key::Removed(d) => d.0.to_be_bytes().to_vec(),
             Key::Volume(v) | Key::Trash(v) | Key::Quota(v) => v.0.to_be_bytes().to_vec(),
@@ -234,6 +239,7 @@ impl Key {
                 Key::PendingList(DriveId(be64(key.get(..8)?)?), BranchId(be64(key.get(8..)?)?))
             }
             Table::Jobs => Key::Job(JobId(be64(key)?)),
+            Table::Access => Key::Access,
             Table::Recovery => Key::Recovery,
             Table::Frozen => Key::Frozen(BranchId(be64(key)?)),
             Table::Removed => Key::Removed(DriveId(be64(key)?)),

@@ -51,7 +51,7 @@ struct Bench {
 impl Bench {
     fn apply(&mut self, op: Op) -> meta::Response {
         self.index += 1;
-        let command = Command { at_ms: 1, uptime_ms: 0, request: None, op };
+        let command = Command { at_ms: 1, uptime_ms: 0, request: None, caller: None, op };
         let start = cpu();
         let outcome = self.state.apply(LogIndex(self.index), &command);
         self.spent.push(cpu() - start);

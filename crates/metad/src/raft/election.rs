@@ -11,7 +11,7 @@
 //!
 //! Probes change no state, so they cannot affect Raft's safety.
 
-use super::network::{Transport, channel, decode, encode};
+use super::network::{Transport, decode, encode};
 use super::types::{LogId, MetadId, Metrics, Raft, Vote};
 use api::v1::MetadRequest;
 use api::v1::cluster_service_client::ClusterServiceClient;
@@ -221,10 +221,11 @@ impl Elections {
 
     /// Returns whether metad `id` accepts a new connection at `address`.
     async fn can_connect(&self, id: MetadId, address: &str) -> bool {
-        let Ok(channel) = channel(address) else { return false };
+        let Ok(channel) = self.transport.channel(address, Some(id)) else { return false };
         let timeout = Duration::from_millis(self.raft.config().election_timeout_min);
         let info =
-            tokio::time::timeout(timeout, ClusterServiceClient::new(channel).metad(MetadRequest {})).await;
+            tokio::time::timeout(timeout, ClusterServiceClient::new(channel).metad(MetadRequest::default()))
+                .await;
         matches!(info, Ok(Ok(info)) if info.get_ref().id == id && self.transport.may_be_same_cluster(&info.get_ref().cluster))
     }
 

@@ -8,6 +8,7 @@ use super::responsiveness::Responsiveness;
 use super::snapshot::SnapshotFile;
 use super::state_dirs::StateDirs;
 use super::types::{MetadId, Raft, SnapshotMeta, StorageIOError, Types, Vote};
+use api::tls::Security;
 use api::v1::raft_service_client::RaftServiceClient;
 use api::v1::snapshot_part::Part;
 use api::v1::{RaftEnvelope, RaftRequest, SnapshotHead, SnapshotPart, SnapshotTail};
@@ -31,10 +32,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const KEEPALIVE: Duration = Duration::from_secs(2);
 /// Delay between attempts to reach an unreachable peer.
 const BACKOFF: Duration = Duration::from_millis(200);
@@ -50,16 +50,6 @@ pub fn cluster_bytes(cell: &ClusterCell) -> Vec<u8> {
     cell.get().map_or_else(Vec::new, |c| c.0.to_be_bytes().to_vec())
 }
 
-/// Creates a channel to `host:port` that connects on first use.
-pub fn channel(address: &str) -> Result<Channel, tonic::transport::Error> {
-    Ok(Endpoint::from_shared(format!("http://{address}"))?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .http2_keep_alive_interval(KEEPALIVE)
-        .keep_alive_timeout(KEEPALIVE)
-        .keep_alive_while_idle(true)
-        .connect_lazy())
-}
-
 /// The cached connection to a peer, which is cleared when a call fails. openraft creates a new client for
 /// every leadership confirmation, and thus for every admin request, so the clients must share the connection.
 type SharedConnection = Arc<Mutex<Option<RaftServiceClient<Channel>>>>;
@@ -70,6 +60,7 @@ pub struct Transport {
     /// This metad's id.
     pub id: MetadId,
     pub cluster: ClusterCell,
+    pub tls: pki::Tls,
     pub responsiveness: Responsiveness,
     pub addresses: Addresses,
     pub state_dirs: StateDirs,
@@ -80,9 +71,10 @@ pub struct Transport {
 }
 
 impl Transport {
-    pub fn new(id: MetadId, state_dirs: StateDirs) -> Transport {
+    pub fn new(id: MetadId, state_dirs: StateDirs, tls: pki::Tls) -> Transport {
         Transport {
             id,
+            tls,
             cluster: ClusterCell::default(),
             responsiveness: Responsiveness::default(),
             addresses: Addresses::default(),
@@ -90,6 +82,16 @@ impl Transport {
             raft: RaftCell::default(),
             muted: Arc::new(AtomicBool::new(true)),
         }
+    }
+
+    /// Creates a channel to `host:port` that connects on first use. It accepts only metad `id`, if that is given.
+    pub fn channel(&self, address: &str, id: Option<MetadId>) -> Result<Channel, tonic::transport::Error> {
+        let tls = self.tls.clone();
+        let security = match id {
+            Some(id) => Security::Metad(tls, id),
+            None => Security::AnyMetad(tls),
+        };
+        api::tls::channel(address, security, KEEPALIVE)
     }
 
     pub fn set_muted(&self, muted: bool) {
@@ -128,7 +130,7 @@ impl Transport {
 
     /// Sends a probe on a connection of its own. Returns `None` if there is no response.
     pub async fn probe(&self, to: MetadId, payload: Vec<u8>, timeout: Duration) -> Option<Vec<u8>> {
-        let mut client = connect(to, &self.address_of(to)?)?;
+        let mut client = connect(self, to, &self.address_of(to)?)?;
         // An acting leader judges its peers by the replication traffic, whose failure a probe must not hide.
         let leads =
             self.raft.get()?.metrics().borrow().state.is_leader() && !self.muted.load(Ordering::Relaxed);
@@ -151,7 +153,9 @@ impl Transport {
         };
         let mut calls = tokio::task::JoinSet::new();
         for (&id, node) in stored.nodes().filter(|(id, _)| **id != self.id) {
-            let Some(mut client) = connect(id, &self.addresses.resolve(id, &node.addr)) else { continue };
+            let Some(mut client) = connect(self, id, &self.addresses.resolve(id, &node.addr)) else {
+                continue;
+            };
             let request = self.request(id, payload.clone(), timeout);
             calls.spawn(async move { tokio::time::timeout(timeout, client.readdress(request)).await });
         }
@@ -160,8 +164,9 @@ impl Transport {
 }
 
 /// Creates a client for metad `id`, or returns `None` if its address is invalid.
-fn connect(id: MetadId, address: &str) -> Option<RaftServiceClient<Channel>> {
-    let channel = channel(address)
+fn connect(transport: &Transport, id: MetadId, address: &str) -> Option<RaftServiceClient<Channel>> {
+    let channel = transport
+        .channel(address, Some(id))
         .inspect_err(|error| tracing::error!(metad = id, address, %error, "invalid metad address"))
         .ok()?;
     let client = RaftServiceClient::new(channel);
@@ -192,7 +197,7 @@ impl RaftNetworkFactory<Types> for Network {
         let shared = self.connections.entry((target, address.clone())).or_default().clone();
         let client = {
             let mut known = connection(&shared);
-            *known = known.take().or_else(|| connect(target, &address));
+            *known = known.take().or_else(|| connect(&self.transport, target, &address));
             known.clone()
         };
         Peer { to: target, address, client, shared, transport: self.transport.clone() }
@@ -255,7 +260,7 @@ impl Peer {
     /// Returns the client. A leader keeps its `Peer`s for its whole term, so they must follow an override.
     fn client(&mut self) -> Result<RaftServiceClient<Channel>, CallError> {
         if let Some(address) = self.transport.addresses.get(self.to).filter(|new| *new != self.address) {
-            (self.client, self.address) = (connect(self.to, &address), address);
+            (self.client, self.address) = (connect(&self.transport, self.to, &address), address);
         }
         self.client.clone().ok_or(CallError::Address(self.to))
     }

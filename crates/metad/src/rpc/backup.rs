@@ -2,28 +2,28 @@
 //!
 //! A backup is a Raft snapshot file. To restore it, `MetaState::restored` first adapts the state. The result
 //! is then installed as if a leader had sent it as a snapshot, with this metad as the only member. That
-//! fictitious leader never sends a heartbeat, so this metad elects itself. See
+//! fictitious leader never sends a heartbeat, so this metad elects itself. A new cluster starts in the same
+//! way. See
 //! `docs/internals/consistency.md#metadata-loss`.
 
+use super::internal;
 use super::leadership::Leadership;
-use super::{internal, random_id};
 use crate::raft::database::Db;
 use crate::raft::snapshot::{self, SnapshotFile, Snapshots};
 use crate::raft::types::{LogId, Membership, MetadId, Raft, SnapshotMeta, StoredMembership, Vote};
 use api::v1::backup_part::Part;
-use api::v1::{BackupHead, BackupPart, BackupTail, ErrorDetail, RestoreResponse};
-use daemon::wall_ms;
+use api::v1::{BackupHead, BackupPart, BackupTail};
 use meta::MetaState;
 use openraft::{BasicNode, CommittedLeaderId, Snapshot};
-use proto::ClusterId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
+use std::path::Path;
 use std::pin::Pin;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
 /// Id of the fictitious leader that sends the restored snapshot. No real metad has it.
 const FICTITIOUS_LEADER: MetadId = MetadId::MAX;
@@ -32,7 +32,8 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub type PartStream = Pin<Box<dyn Stream<Item = Result<BackupPart, Status>> + Send>>;
 
-/// Implements the backup, restore and recovery calls.
+/// Writes backups, and starts a Raft group from a given state.
+#[derive(Clone)]
 pub struct Backups {
     pub id: MetadId,
     /// This metad's advertised address.
@@ -41,18 +42,26 @@ pub struct Backups {
     pub leadership: Leadership,
     pub db: Db,
     pub snapshots: Snapshots,
-    pub claims: super::claims::Claims,
 }
 
-fn refuse(code: u32, message: &str, cause: &str, fix: &str) -> Status {
-    let (message, cause, fix) = (message.into(), cause.into(), fix.into());
-    let detail =
-        ErrorDetail { code, message, cause, fix, leader: None, exit_code: proto::exit::PRECONDITION.into() };
-    api::error::status(Code::FailedPrecondition, &detail)
+pub fn invalid_backup(cause: impl std::fmt::Display) -> Status {
+    let text = ["the backup cannot be restored", &cause.to_string(), "restore a different backup file"];
+    crate::access::refuse(1916, proto::exit::PRECONDITION, text)
 }
 
-fn invalid_backup(cause: impl std::fmt::Display) -> Status {
-    refuse(1916, "the backup cannot be restored", &cause.to_string(), "restore a different backup file")
+/// Receives a backup into a temporary file in the state directory `dir`, and returns its state.
+pub async fn receive_state(dir: &Path, mut parts: Streaming<BackupPart>) -> Result<MetaState, Status> {
+    let snapshots = Snapshots::open(&dir.join("snapshots")).map_err(internal)?;
+    let file = snapshots.begin().map_err(internal)?;
+    let state = match receive(&file, &mut parts).await {
+        Ok(()) => {
+            let file = file.clone();
+            tokio::task::spawn_blocking(move || load(&file)).await.map_err(internal)?
+        }
+        Err(e) => Err(e),
+    };
+    snapshots.discard(&file);
+    state
 }
 
 impl Backups {
@@ -78,60 +87,8 @@ impl Backups {
         Box::pin(ReceiverStream::new(stream))
     }
 
-    /// Receives a backup and starts a new group from it.
-    pub async fn restore(&self, mut parts: Streaming<BackupPart>) -> Result<RestoreResponse, Status> {
-        self.require_uninitialized().await?;
-        let file = self.snapshots.begin().map_err(internal)?;
-        let received = receive(&file, &mut parts).await;
-        let state = match received {
-            Ok(()) => {
-                let file = file.clone();
-                tokio::task::spawn_blocking(move || load(&file)).await.map_err(internal)?
-            }
-            Err(e) => Err(e),
-        };
-        self.snapshots.discard(&file);
-        self.start_group(state?.restored(wall_ms())).await
-    }
-
-    /// Starts a new group with an empty state, which the drives' inventories will fill.
-    pub async fn recover_from_drives(
-        &self,
-        cluster: ClusterId,
-        name: &str,
-        offline: bool,
-    ) -> Result<RestoreResponse, Status> {
-        self.require_uninitialized().await?;
-        if !offline {
-            self.claims.confirm(cluster).await?;
-        }
-        let token = format!("{:032x}", random_id()?);
-        self.start_group(MetaState::from_drives(cluster, name, &token, wall_ms())).await
-    }
-
-    /// Fails if this metad is already a member of a Raft group.
-    async fn require_uninitialized(&self) -> Result<(), Status> {
-        if !self.raft.is_initialized().await.map_err(internal)? {
-            return Ok(());
-        }
-        let cause = "a restore requires a metad with an empty state_dir";
-        Err(refuse(1915, "this metad already belongs to a cluster", cause, "blockctl cluster status"))
-    }
-
     /// Installs `state` in a new group whose only member is this metad, and waits until it is the leader.
-    async fn start_group(&self, state: MetaState) -> Result<RestoreResponse, Status> {
-        let cluster = state
-            .header()
-            .cluster
-            .as_ref()
-            .ok_or_else(|| invalid_backup("the backup contains no cluster"))?;
-        let response = RestoreResponse {
-            cluster: cluster.id.0.to_be_bytes().to_vec(),
-            name: cluster.name.clone(),
-            token: cluster.token.clone(),
-            volumes: state.volumes().len() as u64,
-        };
-        super::dry_run::stop()?;
+    pub async fn start_group(&self, state: MetaState) -> Result<(), Status> {
         let log_id = LogId::new(CommittedLeaderId::new(1, FICTITIOUS_LEADER), state.header().applied.0 - 1);
         let nodes = BTreeMap::from([(self.id, BasicNode::new(&self.address))]);
         let membership = Membership::new(vec![BTreeSet::from([self.id])], nodes);
@@ -146,6 +103,7 @@ impl Backups {
         let snapshot = Snapshot { meta, snapshot: Box::new(file) };
         let vote = Vote::new_committed(1, FICTITIOUS_LEADER);
         self.raft.install_full_snapshot(vote, snapshot).await.map_err(internal)?;
+        self.raft.trigger().elect().await.map_err(internal)?;
         let id = self.id;
         let elected = self
             .raft
@@ -153,8 +111,7 @@ impl Backups {
             .metrics(|m| m.current_leader == Some(id), "this metad is elected")
             .await;
         elected.map_err(internal)?;
-        self.leadership.confirm().await?;
-        Ok(response)
+        self.leadership.confirm().await
     }
 }
 

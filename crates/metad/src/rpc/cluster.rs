@@ -10,20 +10,21 @@ use super::leadership::Leadership;
 use super::members::Members;
 use super::node::shutting_down;
 use super::policies;
-use super::random_id;
 use super::snapshots;
 use super::space;
 use super::stale;
+use crate::access::gate;
 use crate::driver::Driver;
 use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, Done, ErrorDetail};
 use daemon::wall_ms;
+use meta::access::AccessOp;
 use meta::admin::ShrinkOptions;
 use meta::{AdminRefusal, AdminRequest, AdminResponse, Class, ClassChange};
-use proto::{BranchId, ChunkIndex, ClusterId, DriveId, JobId, NodeId, exit};
+use proto::{BranchId, ChunkIndex, DriveId, JobId, NodeId, exit};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status};
 
 pub struct ClusterRpc {
     pub driver: Driver,
@@ -92,13 +93,6 @@ impl ClusterRpc {
     async fn perform(&self, id: &[u8], request: AdminRequest) -> RpcResult<Done> {
         self.execute(id, request).await?;
         Ok(Response::new(Done {}))
-    }
-
-    /// Confirms leadership and returns the token with which nodes and metads join the cluster.
-    async fn join_token(&self) -> Result<String, Status> {
-        self.leadership.confirm().await?;
-        let token = self.driver.read(|s| s.header().cluster.as_ref().map(|c| c.token.clone())).await;
-        token.map_err(shutting_down)?.ok_or_else(|| refused(&AdminRefusal::NoCluster))
     }
 
     async fn settings(&self) -> RpcResult<v1::Settings> {
@@ -175,37 +169,38 @@ impl ClusterRpc {
 
 #[tonic::async_trait]
 impl ClusterService for ClusterRpc {
-    async fn init(&self, request: Request<v1::InitRequest>) -> RpcResult<v1::InitResponse> {
-        let args = request.into_inner();
-        meta::validate::check_name(&args.name).map_err(|e| refused(&e))?;
-        self.members.form_group(&args.members).await?;
-        let op = AdminRequest::ClusterInit {
-            cluster: ClusterId(random_id()?),
-            name: args.name,
-            token: format!("{:032x}", random_id()?),
-        };
-        match self.execute(&args.request_id, op).await? {
-            AdminResponse::ClusterCreated { cluster, token } => {
-                Ok(Response::new(v1::InitResponse { cluster: cluster.0.to_be_bytes().to_vec(), token }))
-            }
-            other => Err(unexpected(&other)),
-        }
-    }
-
     async fn metad(&self, _: Request<v1::MetadRequest>) -> RpcResult<v1::MetadInfo> {
         Ok(Response::new(self.members.show()))
     }
 
-    async fn token(&self, _: Request<v1::TokenRequest>) -> RpcResult<v1::TokenResponse> {
-        Ok(Response::new(v1::TokenResponse { token: self.join_token().await? }))
+    async fn token(&self, request: Request<v1::TokenRequest>) -> RpcResult<v1::TokenResponse> {
+        self.members.issuer.create_token(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list_metads(&self, _: Request<v1::ListMetadsRequest>) -> RpcResult<v1::Metads> {
+        self.members.issuer.list_metads().await.map(Response::new)
+    }
+
+    async fn create_user(&self, request: Request<v1::CreateUserRequest>) -> RpcResult<v1::Certificates> {
+        self.members.issuer.create_user(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list_users(&self, _: Request<v1::ListUsersRequest>) -> RpcResult<v1::Users> {
+        self.members.issuer.list_users().await.map(Response::new)
+    }
+
+    async fn delete_user(&self, request: Request<v1::DeleteUserRequest>) -> RpcResult<Done> {
+        let v1::DeleteUserRequest { name, request_id } = request.into_inner();
+        self.perform(&request_id, AdminRequest::Access(AccessOp::UserDelete { name })).await
+    }
+
+    async fn rotate_ca(&self, request: Request<v1::RotateCaRequest>) -> RpcResult<v1::RotateCaResponse> {
+        self.members.issuer.rotate(request.into_inner().step()).await.map(Response::new)
     }
 
     async fn add_metad(&self, request: Request<v1::AddMetadRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        if self.join_token().await? != args.token {
-            return Err(refused(&AdminRefusal::BadToken));
-        }
-        self.members.add(args.id, &args.address).await?;
+        self.members.promote(args.id, &args.address).await?;
         Ok(Response::new(Done {}))
     }
 
@@ -215,7 +210,8 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn remove_metad(&self, request: Request<v1::RemoveMetadRequest>) -> RpcResult<Done> {
-        self.members.remove(request.into_inner().id).await?;
+        let args = request.into_inner();
+        self.members.retire(args.id, args.demote).await?;
         Ok(Response::new(Done {}))
     }
 
@@ -224,6 +220,12 @@ impl ClusterService for ClusterRpc {
     async fn backup(&self, request: Request<v1::BackupRequest>) -> RpcResult<PartStream> {
         if !request.into_inner().allow_stale {
             self.leadership.confirm().await?;
+        } else if !gate::is_local() {
+            // An outdated state may still list a deleted user, and the backup contains the authority's key.
+            return Err(gate::forbidden(
+                &gate::peer()?.subject,
+                "take a stale backup, except on the metad's host",
+            ));
         }
         let head = self.driver.read(|s| {
             let cluster = s.header().cluster.as_ref()?;
@@ -232,20 +234,6 @@ impl ClusterService for ClusterRpc {
         });
         let head = head.await.map_err(shutting_down)?.ok_or_else(|| refused(&AdminRefusal::NoCluster))?;
         Ok(Response::new(self.backups.backup(head)))
-    }
-
-    async fn restore(&self, request: Request<Streaming<v1::BackupPart>>) -> RpcResult<v1::RestoreResponse> {
-        self.backups.restore(request.into_inner()).await.map(Response::new)
-    }
-
-    async fn recover_from_drives(
-        &self,
-        request: Request<v1::RecoverRequest>,
-    ) -> RpcResult<v1::RestoreResponse> {
-        let args = request.into_inner();
-        meta::validate::check_name(&args.name).map_err(|e| refused(&e))?;
-        let cluster = ClusterId(u128::from_be_bytes(convert::parse_id("cluster", &args.cluster)?));
-        self.backups.recover_from_drives(cluster, &args.name, args.offline).await.map(Response::new)
     }
 
     async fn adopt_volume(&self, request: Request<v1::AdoptVolumeRequest>) -> RpcResult<v1::VolumeCreated> {
@@ -315,9 +303,8 @@ impl ClusterService for ClusterRpc {
             name: args.name.clone(),
             zone: args.zone,
             address: args.data_address,
-            // Zero lets the first process that registers as this node claim it.
+            // Zero lets the first host that enrolls as this node claim it.
             identity: 0,
-            token: None,
         };
         self.execute(&args.request_id, op).await?;
         self.show_node_named(args.name).await

@@ -156,6 +156,7 @@ pub fn event(view: EventView) -> v1::Event {
         severity: severity.into(),
         kind: view.kind,
         text: view.message,
+        caller: view.caller.unwrap_or_default(),
     }
 }
 

@@ -1,25 +1,26 @@
-//! Membership of the Raft group: forming it, adding, moving and removing metads, and reporting its health.
+//! Membership of the Raft group: adding, moving and removing metads, and reporting its health.
 //!
 //! Every new member is contacted first to verify its id and cluster, because a wrong member could cost the
 //! group its quorum.
 
+use super::convert;
 use super::dry_run;
 use super::leadership::Leadership;
 use super::quorum::{self, Peer};
-use super::{convert, internal};
-use crate::raft::network::{Transport, channel, cluster_bytes};
+use crate::access::issuer::Issuer;
+use crate::access::upstream::Upstream;
+use crate::raft::network::{Transport, cluster_bytes};
 use crate::raft::types::{MetadId, Metrics, Raft};
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::{ErrorDetail, HealthCheck, MetadInfo, MetadMember, MetadRequest};
-use openraft::error::{ClientWriteError, InitializeError, RaftError};
+use meta::access::{AccessEvent, AccessOp, AccessRefusal};
+use openraft::error::{ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers, ServerState};
 use proto::exit;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
-/// How long to wait for the first election of a new group.
-const FIRST_ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a prospective member to report its identity.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for the other members to accept new addresses.
@@ -36,6 +37,8 @@ pub struct Members {
     pub raft: Raft,
     pub leadership: Leadership,
     pub transport: Transport,
+    pub issuer: Issuer,
+    pub upstream: Upstream,
     /// A peer that has not responded for this long is reported as down.
     pub peer_timeout: Duration,
 }
@@ -52,6 +55,10 @@ fn wrong_metad(text: String, cause: &str) -> Status {
 fn not_a_member(id: MetadId) -> Status {
     let (text, cause) = (format!("metad {id} not found"), "it is not a member of the Raft group");
     refuse(Code::NotFound, 1905, exit::NOT_FOUND, text, cause, "blockctl cluster status")
+}
+
+fn not_enrolled(id: MetadId) -> Status {
+    super::cluster::refused(&AccessRefusal::NoMetad { id }.into())
 }
 
 fn check_address(id: MetadId, address: &str) -> Result<(), Status> {
@@ -103,6 +110,7 @@ impl Members {
     pub fn show(&self) -> MetadInfo {
         let metrics: Metrics = self.leadership.metrics();
         let role = match metrics.state {
+            _ if metrics.membership_config.membership().get_node(&self.id).is_none() => "standby",
             ServerState::Leader => "leader",
             ServerState::Follower => "follower",
             ServerState::Candidate => "candidate",
@@ -185,39 +193,37 @@ impl Members {
         metrics.membership_config.membership().nodes().map(peer).collect()
     }
 
-    /// Forms the Raft group unless it exists, and waits for a leader.
-    ///
-    /// A wrong initial member cannot be corrected later, so all members are verified before anything is
-    /// written.
-    pub async fn form_group(&self, members: &[MetadMember]) -> Result<(), Status> {
-        let mut nodes = index_members(members)?;
-        nodes.entry(self.id).or_insert_with(|| BasicNode::new(&self.address));
-        if !self.raft.is_initialized().await.map_err(internal)? {
-            self.verify_all(&nodes).await?;
-            dry_run::stop()?;
+    /// Makes an enrolled metad a voter. If `address` is empty, its advertised address is used.
+    pub async fn promote(&self, id: MetadId, address: &str) -> Result<(), Status> {
+        let roster = self.issuer.roster().await?;
+        let metad = roster.access.metads().get(&id).ok_or_else(|| not_enrolled(id))?;
+        let was_voter = self.leadership.metrics().membership_config.voter_ids().any(|voter| voter == id);
+        self.add(id, if address.is_empty() { &metad.address } else { address }).await?;
+        if !was_voter {
+            self.issuer.apply(&[], AccessOp::Log(AccessEvent::MetadPromoted { id })).await?;
         }
-        match self.raft.initialize(nodes).await {
-            // The group already exists, because this is a retry or another member was initialized too.
-            Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
-            Err(e) => return Err(Status::invalid_argument(e.to_string())),
-        }
-        let elected = self
-            .raft
-            .wait(Some(FIRST_ELECTION_TIMEOUT))
-            .metrics(|m| m.current_leader.is_some(), "a leader")
-            .await;
-        elected.map_err(|_| {
-            let text = "no leader was elected; check that all listed members are running";
-            refuse(
-                Code::Unavailable,
-                1902,
-                exit::UNREACHABLE,
-                text.into(),
-                "a majority of the members must respond",
-                "blockctl cluster status",
-            )
-        })?;
         Ok(())
+    }
+
+    /// Removes a metad from the Raft group if it is a member. Unless it is only to be demoted to a standby, also
+    /// revokes its certificate. That comes last, because a member must be able to commit its own removal.
+    pub async fn retire(&self, id: MetadId, demote: bool) -> Result<(), Status> {
+        if !self.issuer.roster().await?.access.metads().contains_key(&id) {
+            return Err(not_enrolled(id));
+        }
+        if self.leadership.metrics().membership_config.membership().get_node(&id).is_some() {
+            self.remove(id).await?;
+            if id == self.id {
+                // The caller repeats the request on the next leader.
+                return Err(api::error::not_leader(None));
+            }
+        }
+        let op = if demote {
+            AccessOp::Log(AccessEvent::MetadDemoted { id })
+        } else {
+            AccessOp::MetadRemove { id }
+        };
+        self.issuer.apply(&[], op).await.map(drop)
     }
 
     /// Adds a voter, or changes the address of an existing one. A new member first catches up as a learner.
@@ -262,6 +268,12 @@ impl Members {
         dry_run::stop()?;
         let addresses = nodes.iter().map(|(id, node)| (*id, node.addr.clone())).collect();
         self.transport.readdress(addresses, READDRESS_TIMEOUT).await;
+        // A standby has no other way to find voters that have all moved.
+        let mut voters = self.upstream.voters();
+        for voter in &mut voters {
+            voter.address = self.transport.addresses.resolve(voter.id, &voter.address);
+        }
+        self.upstream.set_voters(&voters);
         self.leadership.confirm().await?;
         let metrics = self.leadership.metrics();
         let membership = metrics.membership_config.membership();
@@ -271,27 +283,9 @@ impl Members {
         if nodes.iter().all(|(id, node)| membership.get_node(id) == Some(node)) {
             return Ok(());
         }
-        self.change(ChangeMembers::SetNodes(nodes)).await
-    }
-
-    /// Verifies all initial members concurrently and returns the first error.
-    async fn verify_all(&self, nodes: &BTreeMap<MetadId, BasicNode>) -> Result<(), Status> {
-        let mut checks = tokio::task::JoinSet::new();
+        self.change(ChangeMembers::SetNodes(nodes.clone())).await?;
         for (id, node) in nodes {
-            let (members, id, address) = (self.clone(), *id, node.addr.clone());
-            checks.spawn(async move {
-                let info = members.verify(id, &address).await?;
-                // The metad is in another group that has no cluster yet, or this group's formation was
-                // started on another member.
-                if info.members.iter().any(|member| member.id != id) {
-                    let text = format!("metad {id} already belongs to another Raft group");
-                    return Err(wrong_metad(text, "its state_dir is not empty"));
-                }
-                Ok(())
-            });
-        }
-        while let Some(info) = checks.join_next().await {
-            info.map_err(internal)??;
+            self.issuer.apply(&[], AccessOp::MetadMove { id, address: node.addr }).await?;
         }
         Ok(())
     }
@@ -299,7 +293,8 @@ impl Members {
     /// Verifies that the metad at `address` has the expected id and does not belong to another cluster.
     async fn verify(&self, id: MetadId, address: &str) -> Result<MetadInfo, Status> {
         check_address(id, address)?;
-        let channel = channel(address).map_err(|e| Status::invalid_argument(e.to_string()))?;
+        let channel =
+            self.transport.channel(address, None).map_err(|e| Status::invalid_argument(e.to_string()))?;
         let unreachable = |e: Status| {
             let text = format!("metad {id} is not responding at {address}");
             refuse(
@@ -307,18 +302,18 @@ impl Members {
                 1903,
                 exit::PRECONDITION,
                 text,
-                e.message(),
+                &api::error::root_cause(&e),
                 "start that metad and check its log",
             )
         };
         let mut client = ClusterServiceClient::new(channel);
-        let info = tokio::time::timeout(VERIFY_TIMEOUT, client.metad(MetadRequest {})).await;
+        let info = tokio::time::timeout(VERIFY_TIMEOUT, client.metad(MetadRequest::default())).await;
         let info = info.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out")));
         let info = info.map_err(unreachable)?.into_inner();
         let (text, cause) = if info.id != id {
             (
                 format!("the metad at {address} has id {}, not {id}", info.id),
-                "the id must match the one in that metad's metad.toml",
+                "`blockctl cluster metads` lists the ids",
             )
         } else if !info.cluster.is_empty() && info.cluster != cluster_bytes(&self.transport.cluster) {
             (format!("metad {id} belongs to another cluster"), "its state_dir is not empty")

@@ -1,14 +1,14 @@
-//! metad's three gRPC services: `cluster` for operators, `node` for blockd and `raft` for other metads.
+//! metad's gRPC services: `cluster` and `local` for operators, `node` for blockd and `raft` for other metads.
 //!
 //! The services convert between protobuf and `meta`'s types and redirect requests to the leader. Only Raft
 //! membership and backups are handled here, because they lie outside the replicated state.
 
 pub mod backup;
-pub mod claims;
 pub mod cluster;
-mod convert;
+pub mod convert;
 pub mod dry_run;
 pub mod leadership;
+pub mod local;
 pub mod members;
 pub mod node;
 mod policies;
@@ -21,11 +21,11 @@ mod stale;
 use tonic::Status;
 
 /// Reports an unexpected failure to the client.
-fn internal(error: impl std::fmt::Display) -> Status {
+pub fn internal(error: impl std::fmt::Display) -> Status {
     Status::internal(error.to_string())
 }
 
-/// Generates a cluster id, a snapshot id or a join token.
+/// Generates a cluster id or a snapshot id.
 fn random_id() -> Result<u128, Status> {
     daemon::random_u128().map_err(internal)
 }

@@ -1,9 +1,8 @@
 //! Implements `NodeService`, the API that blockd uses. `node.proto` documents the calls.
 
-use super::claims::Claims;
 use super::cluster::refused;
-use super::convert::parse_id;
 use super::leadership::Leadership;
+use crate::access::gate;
 use crate::driver::{Driver, ShuttingDown};
 use api::v1::node_service_server::NodeService;
 use api::v1::{
@@ -12,7 +11,7 @@ use api::v1::{
 };
 use meta::{AdminRefusal, AdminRequest, AdminResponse};
 use proto::control::{CONTROL_VERSION, MetaRequest, MetaResponse};
-use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
+use proto::{BranchId, ClusterId, DriveId, Epoch, NodeId, ProcessNumber};
 use std::pin::Pin;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
@@ -21,15 +20,23 @@ use tonic::{Request, Response, Status};
 pub struct NodeRpc {
     pub driver: Driver,
     pub leadership: Leadership,
-    pub claims: Claims,
 }
 
 pub fn shutting_down(_: ShuttingDown) -> Status {
     Status::unavailable("metad is shutting down")
 }
 
-/// Returns the node that a request names as its sender, or node 0 if it names none.
-fn sender(request: &MetaRequest) -> NodeId {
+/// What the sender of a request claims to be.
+#[derive(Clone, Copy)]
+enum Claim {
+    Node(NodeId),
+    OwnerOf(DriveId),
+    HolderOf(BranchId, Epoch),
+    /// Any node may send the request.
+    Nothing,
+}
+
+fn claim(request: &MetaRequest) -> Claim {
     match request {
         MetaRequest::Heartbeat { node, .. }
         | MetaRequest::Stopped { node, .. }
@@ -37,23 +44,24 @@ fn sender(request: &MetaRequest) -> NodeId {
         | MetaRequest::DriveMounted { node, .. }
         | MetaRequest::Inventory { node, .. }
         | MetaRequest::Verification { node, .. }
-        | MetaRequest::Measured { node, .. } => *node,
-        MetaRequest::Detach { .. }
-        | MetaRequest::HandOver { .. }
-        | MetaRequest::Propose { .. }
-        | MetaRequest::Chunks { .. }
-        | MetaRequest::Created { .. }
+        | MetaRequest::Measured { node, .. } => Claim::Node(*node),
+        MetaRequest::RetentionStored { drive, .. } | MetaRequest::Deleted { drive, .. } => {
+            Claim::OwnerOf(*drive)
+        }
+        MetaRequest::Detach { branch, epoch, .. }
+        | MetaRequest::HandOver { branch, epoch, .. }
+        | MetaRequest::Propose { branch, epoch, .. }
+        | MetaRequest::Created { branch, epoch, .. }
+        | MetaRequest::Sealed { branch, epoch, .. }
+        | MetaRequest::Flattened { branch, epoch, .. }
+        | MetaRequest::Shrunk { branch, epoch, .. }
+        | MetaRequest::WritesLost { branch, epoch, .. } => Claim::HolderOf(*branch, *epoch),
+        MetaRequest::Chunks { .. }
         | MetaRequest::Views { .. }
-        | MetaRequest::Sealed { .. }
         | MetaRequest::ReserveSpace { .. }
-        | MetaRequest::Flattened { .. }
-        | MetaRequest::Shrunk { .. }
-        | MetaRequest::WritesLost { .. }
-        | MetaRequest::RetentionStored { .. }
         | MetaRequest::Snapshot { .. }
-        | MetaRequest::Deleted { .. }
         | MetaRequest::Corruption { .. }
-        | MetaRequest::Volumes { .. } => NodeId(0),
+        | MetaRequest::Volumes { .. } => Claim::Nothing,
     }
 }
 
@@ -92,27 +100,40 @@ fn register_response(
 }
 
 impl NodeRpc {
-    /// Adds a new node if it has the join token, or updates the address of a known node if its identity
-    /// matches. A node that a restored state lacks is added back under its old id.
-    async fn register_node(&self, request: &RegisterRequest) -> Result<NodeId, Status> {
-        let identity = u128::from_be_bytes(parse_id("identity", &request.identity)?);
-        if identity == 0 {
-            return Err(Status::invalid_argument("identity must not be 0"));
-        }
-        let (zone, address) = (request.zone.clone(), request.data_address.clone());
-        let request = if request.node == 0 {
-            let (name, token) = (request.name.clone(), Some(request.token.clone()));
-            AdminRequest::NodeAdd { name, zone, address, identity, token }
-        } else {
-            let (node, process) = (NodeId(request.node), ProcessNumber(request.process));
-            let returns =
-                move |s: &meta::MetaState| !s.nodes().contains_key(&node) && s.is_lost_node_id(node);
-            if self.driver.read(returns).await.map_err(shutting_down)? {
-                let name = request.name.clone();
-                AdminRequest::NodeRejoin { node, name, zone, address, identity, process }
-            } else {
-                AdminRequest::NodeRegister { node, zone, address, identity, process }
+    /// Returns the node that has sent the current request, unless the request claims to come from another. An
+    /// unknown drive or an outdated epoch is left for the state machine to refuse.
+    async fn sender(&self, claim: Claim) -> Result<NodeId, Status> {
+        let node = gate::node()?;
+        let entitled = match claim {
+            Claim::Nothing => Ok(None),
+            Claim::Node(claimed) => Ok(Some(claimed)),
+            Claim::OwnerOf(drive) => {
+                self.driver.read(move |state| Some(state.drives().get(&drive)?.node)).await
             }
+            Claim::HolderOf(branch, epoch) => {
+                let holder = move |state: &meta::MetaState| {
+                    Some(state.branches().get(&branch).filter(|row| row.epoch == epoch)?.session?.node)
+                };
+                self.driver.read(holder).await
+            }
+        };
+        match entitled.map_err(shutting_down)? {
+            Some(other) if other != node => {
+                Err(gate::forbidden(&pki::Subject::Node(node), &format!("act as node/{}", other.0)))
+            }
+            _ => Ok(node),
+        }
+    }
+
+    /// Updates the address of a node. A node that a restored state lacks is added back under its old id.
+    async fn register_node(&self, request: &RegisterRequest) -> Result<NodeId, Status> {
+        let (node, identity) = (self.sender(Claim::Node(NodeId(request.node))).await?, gate::peer()?.key);
+        let (zone, address) = (request.zone.clone(), request.data_address.clone());
+        let process = ProcessNumber(request.process);
+        let request = if self.driver.read(move |state| state.may_rejoin(node)).await.map_err(shutting_down)? {
+            AdminRequest::NodeRejoin { node, name: request.name.clone(), zone, address, identity, process }
+        } else {
+            AdminRequest::NodeRegister { node, zone, address, identity, process }
         };
         match self.admin(request).await? {
             AdminResponse::NodeAdded { node, .. } => Ok(node),
@@ -137,7 +158,6 @@ impl NodeService for NodeRpc {
         request: Request<RegisterRequest>,
     ) -> Result<Response<RegisterResponse>, Status> {
         let request = request.into_inner();
-        self.claims.record(&request.cluster);
         if request.control_version != CONTROL_VERSION {
             return Err(refused(&AdminRefusal::ControlVersionMismatch {
                 node_version: request.control_version,
@@ -148,17 +168,11 @@ impl NodeService for NodeRpc {
         let cluster =
             self.driver.read(|s| s.header().cluster.as_ref().map(|c| c.id)).await.map_err(shutting_down)?;
         let cluster = cluster.ok_or_else(|| refused(&AdminRefusal::NoCluster))?;
-        // A node that joins with the token may omit the cluster id. A node with an id must give it, because
-        // node ids are unique only within a cluster.
-        let claimed = if request.cluster.is_empty() {
-            None
-        } else {
-            Some(ClusterId(u128::from_be_bytes(parse_id("cluster", &request.cluster)?)))
-        };
-        if claimed.map_or(request.node != 0, |claimed| claimed != cluster) {
+        let reported = request.cluster[..].try_into().ok().map(|id| ClusterId(u128::from_be_bytes(id)));
+        if reported != Some(cluster) {
             return Err(refused(&AdminRefusal::ClusterMismatch {
                 node: NodeId(request.node),
-                reported: claimed,
+                reported,
                 cluster,
             }));
         }
@@ -195,7 +209,6 @@ impl NodeService for NodeRpc {
 
     async fn call(&self, request: Request<NodeRequest>) -> Result<Response<NodeResponse>, Status> {
         let call = request.into_inner();
-        self.claims.record(&call.cluster);
         let request: MetaRequest = postcard::from_bytes(&call.request)
             .map_err(|e| Status::invalid_argument(format!("malformed request: {e}")))?;
         if is_read(&request) {
@@ -203,13 +216,13 @@ impl NodeService for NodeRpc {
         } else {
             self.leadership.check()?;
         }
+        let from = self.sender(claim(&request)).await?;
         let mut metad = Vec::new();
         if let MetaRequest::Heartbeat { node, .. } = request {
             metad = self.leadership.member_addresses();
             self.driver.report_clock(node, call.wall_ms);
         }
-        let result =
-            self.driver.handle_node_request(sender(&request), request).await.map_err(shutting_down)?;
+        let result = self.driver.handle_node_request(from, request).await.map_err(shutting_down)?;
         if result == MetaResponse::Unavailable {
             self.leadership.check()?;
         }
@@ -222,7 +235,8 @@ impl NodeService for NodeRpc {
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         self.leadership.check()?;
         let WatchRequest { node, process } = request.into_inner();
-        let updates = ReceiverStream::new(self.driver.watch(NodeId(node), ProcessNumber(process)));
+        let node = self.sender(Claim::Node(NodeId(node))).await?;
+        let updates = ReceiverStream::new(self.driver.watch(node, ProcessNumber(process)));
         let events = updates.map(|update| {
             let update = postcard::to_stdvec(&update).expect("writing to a vector does not fail");
             Ok(WatchEvent { update })

@@ -1,6 +1,7 @@
 //! Implements `RaftService`: validates the envelope of a peer's message and passes the payload to Raft.
 
 use super::internal;
+use crate::access::gate;
 use crate::raft::election::Elections;
 use crate::raft::network::{self, SnapshotCall, Transport};
 use crate::raft::snapshot::{SnapshotFile, Snapshots};
@@ -44,6 +45,10 @@ impl RaftRpc {
     async fn check(&self, envelope: Option<&RaftEnvelope>) -> Result<(), Status> {
         let envelope =
             envelope.ok_or_else(|| Status::invalid_argument("the Raft message has no envelope"))?;
+        let sender = &gate::peer()?.subject;
+        if *sender != pki::Subject::Metad(envelope.from) {
+            return Err(gate::forbidden(sender, &format!("act as metad {}", envelope.from)));
+        }
         if envelope.to != self.transport.id {
             let text = format!("this is metad {}, not {}", self.transport.id, envelope.to);
             return Err(Status::failed_precondition(text));
@@ -71,8 +76,8 @@ impl RaftRpc {
         let id = self.transport.id;
         if !self.loss_logged.swap(true, Ordering::Relaxed) {
             tracing::error!(
-                "metad {id} is a cluster member but its state_dir is empty, so it will not vote or \
-                 replicate. Run `blockctl cluster leave --id {id}`, then join it again with a new id"
+                "metad {id} is a cluster member but its database is empty, so it will not vote or \
+                 replicate. Run `blockctl cluster leave --id {id}`, empty its state_dir, and join again"
             );
         }
         Err(Status::failed_precondition(format!("metad {id} has lost its state_dir")))

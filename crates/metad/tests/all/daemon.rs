@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+mod hostile;
+
 const METAD: &str = env!("CARGO_BIN_EXE_metad");
 
 struct Daemon {
@@ -74,7 +76,7 @@ impl Drop for Daemon {
 }
 
 fn config(log: &str) -> String {
-    format!("id = 1\nstate_dir = \"state\"\naddress = \"127.0.0.1:0\"\nlog = \"{log}\"\n")
+    format!("admin_socket = \"sock\"\nstate_dir = \"state\"\naddress = \"127.0.0.1:0\"\nlog = \"{log}\"\n")
 }
 
 #[test]

@@ -3,25 +3,32 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
+use api::tls::Security;
 use api::v1::cluster_service_client::ClusterServiceClient;
+use api::v1::local_service_client::LocalServiceClient;
 use api::v1::node_service_client::NodeServiceClient;
 use api::v1::raft_service_client::RaftServiceClient;
 use api::v1::{self, MetadMember};
 use metad::config::Config;
+use metad::host::Host;
 use metad::raft::types::Raft;
-use metad::server::Metad;
-use std::path::Path;
+use pki::{Credential, Key, Tls, Token};
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tonic::transport::Channel;
+use tonic::transport::{Channel, Endpoint};
 
+mod access;
 mod addresses;
+
+const KEEPALIVE: Duration = Duration::from_secs(20);
 
 struct TestMetad {
     id: u64,
     address: String,
-    raft: Raft,
+    state_dir: PathBuf,
+    raft: Box<dyn Fn() -> Option<Raft> + Send + Sync>,
     stop: oneshot::Sender<()>,
     task: JoinHandle<anyhow::Result<()>>,
 }
@@ -31,13 +38,30 @@ async fn start(dir: &Path, id: u64) -> TestMetad {
 }
 
 async fn start_at(dir: &Path, id: u64, ip: &str) -> TestMetad {
-    let text = format!("id = {id}\nstate_dir = \"m{id}\"\naddress = \"{ip}:0\"\n");
+    let text = format!("id = {id}\nstate_dir = 'm{id}'\nadmin_socket = 'm{id}/sock'\naddress = '{ip}:0'\n");
     let config = Config::parse(&text, &dir.join("metad.toml")).unwrap();
-    let metad = Metad::start(&config).await.unwrap();
-    let (address, raft) = (metad.address.clone(), metad.raft.clone());
+    let host = Host::open(&config).await.unwrap();
+    let (address, raft) = (host.address.clone(), Box::new(host.raft()));
     let (stop, stopped) = oneshot::channel();
-    let task = tokio::spawn(metad.serve(async { drop(stopped.await) }));
-    TestMetad { id, address, raft, stop, task }
+    let task = tokio::spawn(host.serve(async { drop(stopped.await) }));
+    TestMetad { id, address, state_dir: config.state_dir, raft, stop, task }
+}
+
+/// Creates a cluster of three voters, whose leader is the first.
+async fn start_three(dir: &Path) -> (TestMetad, TestMetad, TestMetad) {
+    let (m1, m2, m3) = (start(dir, 1).await, start(dir, 2).await, start(dir, 3).await);
+    m1.init_alone().await;
+    m2.join_as_voter(&m1).await;
+    m3.join_as_voter(&m1).await;
+    (m1, m2, m3)
+}
+
+fn promote(id: u64) -> v1::AddMetadRequest {
+    v1::AddMetadRequest { id, address: String::new() }
+}
+
+fn remove(id: u64) -> v1::RemoveMetadRequest {
+    v1::RemoveMetadRequest { id, demote: false }
 }
 
 impl TestMetad {
@@ -45,20 +69,82 @@ impl TestMetad {
         self.stop.send(()).unwrap();
         self.task.await.unwrap().unwrap();
     }
-    async fn client(&self) -> ClusterServiceClient<Channel> {
-        ClusterServiceClient::connect(format!("http://{}", self.address)).await.unwrap()
+    fn raft(&self) -> Raft {
+        (self.raft)().expect("the metad is enrolled")
+    }
+    fn tls(&self) -> Tls {
+        Tls::new(Credential::load(&self.state_dir.join("credential.pem")).unwrap().unwrap()).unwrap()
+    }
+    /// Connects to this metad's port with the credential `tls`.
+    fn channel(&self, tls: &Tls) -> Channel {
+        api::tls::channel(&self.address, Security::AnyMetad(tls.clone()), KEEPALIVE).unwrap()
+    }
+    /// Returns a client of this metad's port, which redirects unless it is the leader.
+    fn client(&self) -> ClusterServiceClient<Channel> {
+        ClusterServiceClient::new(self.channel(&self.tls()))
+    }
+    fn socket(&self) -> Channel {
+        Endpoint::from_shared(format!("unix://{}/sock", self.state_dir.display())).unwrap().connect_lazy()
+    }
+    /// Returns a client of this metad's socket, which forwards to the leader.
+    fn local(&self) -> ClusterServiceClient<Channel> {
+        ClusterServiceClient::new(self.socket())
+    }
+    fn bootstrap(&self) -> LocalServiceClient<Channel> {
+        LocalServiceClient::new(self.socket())
     }
     /// Creates a cluster `t` with this metad as its only member.
     async fn init_alone(&self) -> v1::InitResponse {
-        let init = v1::InitRequest { name: "t".into(), members: Vec::new(), request_id: vec![1; 16] };
-        self.client().await.init(init).await.unwrap().into_inner()
+        let init = v1::InitRequest { name: "t".into(), host_name: format!("m{}", self.id) };
+        self.bootstrap().init(init).await.unwrap().into_inner()
+    }
+    async fn token(&self, ttl_ms: u64, node_only: bool) -> Token {
+        self.local()
+            .token(v1::TokenRequest { ttl_ms, node_only })
+            .await
+            .unwrap()
+            .get_ref()
+            .token
+            .parse()
+            .unwrap()
+    }
+    /// Enrolls this metad as a standby in the cluster of `member`.
+    async fn join(&self, member: &TestMetad) {
+        let (token, name) = (member.token(0, false).await.to_string(), format!("m{}", self.id));
+        assert_eq!(
+            self.bootstrap().join(v1::JoinRequest { token, name }).await.unwrap().get_ref().id,
+            self.id
+        );
+    }
+    async fn join_as_voter(&self, member: &TestMetad) {
+        self.join(member).await;
+        member.local().add_metad(promote(self.id)).await.unwrap();
     }
     fn member(&self) -> MetadMember {
         MetadMember { id: self.id, address: self.address.clone(), voter: true, matched: None }
     }
     fn is_leader(&self) -> bool {
-        self.raft.metrics().borrow().current_leader == Some(self.id)
+        self.raft().metrics().borrow().current_leader == Some(self.id)
     }
+}
+
+async fn wait_until(event: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let started = Instant::now();
+    while !condition().await {
+        assert!(started.elapsed() < Duration::from_secs(60), "timed out waiting for {event}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+async fn try_enroll(token: &Token, key: &Key, name: &str) -> Result<Credential, tonic::Status> {
+    let request =
+        v1::EnrollRequest { name: name.into(), address: "127.0.0.1:1".into(), ..Default::default() };
+    Ok(api::enroll::enroll(token, key, request, None).await?.0)
+}
+
+async fn enroll_node(metad: &TestMetad, name: &str) -> Tls {
+    let (token, key) = (metad.token(0, true).await, Key::generate().unwrap());
+    Tls::new(try_enroll(&token, &key, name).await.unwrap()).unwrap()
 }
 
 /// Adds a node, trying each metad in turn until the leader accepts. Returns the time that this took.
@@ -74,7 +160,7 @@ async fn add_node(all: &[&TestMetad], name: &str) -> Duration {
     };
     while started.elapsed() < Duration::from_secs(10) {
         for m in all {
-            match m.client().await.add_node(request.clone()).await {
+            match m.client().add_node(request.clone()).await {
                 Ok(node) => {
                     assert_eq!(node.get_ref().name, name);
                     return started.elapsed();
@@ -95,7 +181,7 @@ async fn add_node(all: &[&TestMetad], name: &str) -> Duration {
 async fn wait_for_status(all: &[&TestMetad], codes: &[&str], survives: bool) {
     let started = Instant::now();
     loop {
-        let status = leader(all).client().await.status(v1::StatusRequest {}).await.unwrap().into_inner();
+        let status = leader(all).client().status(v1::StatusRequest {}).await.unwrap().into_inner();
         let metads: Vec<&str> =
             status.checks.iter().map(|c| c.code.as_str()).filter(|c| c.starts_with("METAD_")).collect();
         if metads == codes && status.survives_one_node == survives {
@@ -107,7 +193,7 @@ async fn wait_for_status(all: &[&TestMetad], codes: &[&str], survives: bool) {
 }
 
 async fn names(m: &TestMetad) -> Vec<String> {
-    let list = m.client().await.list_nodes(v1::ListNodesRequest {}).await.unwrap().into_inner();
+    let list = m.client().list_nodes(v1::ListNodesRequest {}).await.unwrap().into_inner();
     list.nodes.into_iter().map(|n| n.name).collect()
 }
 
@@ -116,7 +202,7 @@ fn leader<'a>(all: &[&'a TestMetad]) -> &'a TestMetad {
 }
 
 async fn applied(m: &TestMetad, index: u64) {
-    m.raft
+    m.raft()
         .wait(Some(Duration::from_secs(10)))
         .applied_index_at_least(Some(index), "the follower catches up")
         .await
@@ -126,12 +212,7 @@ async fn applied(m: &TestMetad, index: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_survives_leader_loss_and_membership_changes() {
     let dir = tempfile::tempdir().unwrap();
-    let (m1, m2, m3) = (start(dir.path(), 1).await, start(dir.path(), 2).await, start(dir.path(), 3).await);
-    let members = vec![m1.member(), m2.member(), m3.member()];
-    let init = v1::InitRequest { name: "t".into(), members, request_id: vec![9; 16] };
-    let created = m1.client().await.init(init.clone()).await.unwrap().into_inner();
-    let again = leader(&[&m1, &m2, &m3]).client().await.init(init).await.unwrap().into_inner();
-    assert_eq!(again.cluster, created.cluster, "a retry returns the original response");
+    let (m1, m2, m3) = start_three(dir.path()).await;
     add_node(&[&m1, &m2, &m3], "a").await;
 
     // Stop the leader. Another metad takes over within seconds and has the committed state.
@@ -147,33 +228,33 @@ async fn group_survives_leader_loss_and_membership_changes() {
     // Removing a live metad must fail now, because the remaining voters could not commit the change.
     let lead = leader(&[&all[0], &all[1]]);
     for m in &all {
-        assert_eq!(code(lead.client().await.remove_metad(v1::RemoveMetadRequest { id: m.id }).await), 1914);
+        assert_eq!(code(lead.client().remove_metad(remove(m.id)).await), 1914);
     }
 
     // The stopped metad restarts at the same address and catches up.
     let restarted = start(dir.path(), id).await;
-    let index = leader(&[&all[0], &all[1]]).raft.metrics().borrow().last_applied.unwrap().index;
+    let index = leader(&[&all[0], &all[1]]).raft().metrics().borrow().last_applied.unwrap().index;
     applied(&restarted, index).await;
     wait_for_status(&[&all[0], &all[1]], &[], true).await;
 
     // Purge the log, so that a fourth metad has to receive a snapshot.
     let lead = leader(&[&all[0], &all[1]]);
-    lead.raft.trigger().snapshot().await.unwrap();
-    let wait = lead.raft.wait(Some(Duration::from_secs(5)));
+    lead.raft().trigger().snapshot().await.unwrap();
+    let raft = lead.raft();
+    let wait = raft.wait(Some(Duration::from_secs(5)));
     wait.metrics(|m| m.snapshot.is_some_and(|s| s.index >= index), "a snapshot").await.unwrap();
-    lead.raft.trigger().purge_log(index).await.unwrap();
-    lead.raft.wait(Some(Duration::from_secs(5))).metrics(|m| m.purged.is_some(), "purged").await.unwrap();
+    lead.raft().trigger().purge_log(index).await.unwrap();
+    lead.raft().wait(Some(Duration::from_secs(5))).metrics(|m| m.purged.is_some(), "purged").await.unwrap();
     let m4 = start(dir.path(), 4).await;
-    let join = v1::AddMetadRequest { id: 4, address: m4.address.clone(), token: created.token.clone() };
-    let wrong = v1::AddMetadRequest { token: "x".into(), ..join.clone() };
-    assert_eq!(code(lead.client().await.add_metad(wrong).await), 1003);
-    lead.client().await.add_metad(join).await.unwrap();
-    let wait = m4.raft.wait(Some(Duration::from_secs(5)));
+    assert_eq!(code(lead.client().add_metad(promote(4)).await), 1905, "it is not enrolled");
+    m4.join_as_voter(lead).await;
+    let raft = m4.raft();
+    let wait = raft.wait(Some(Duration::from_secs(5)));
     wait.metrics(|m| m.snapshot.is_some_and(|s| s.index >= index), "the snapshot is installed")
         .await
         .unwrap();
-    lead.client().await.remove_metad(v1::RemoveMetadRequest { id }).await.unwrap();
-    let shown = lead.client().await.metad(v1::MetadRequest {}).await.unwrap().into_inner();
+    lead.client().remove_metad(remove(id)).await.unwrap();
+    let shown = lead.client().metad(v1::MetadRequest::default()).await.unwrap().into_inner();
     assert!(shown.members.iter().any(|m| m.id == 4 && m.voter) && shown.members.iter().all(|m| m.id != id));
 
     // Stop the removed metad and the leader. The new metad and one other are still a majority of the three
@@ -193,96 +274,52 @@ fn code<T: std::fmt::Debug>(response: Result<T, tonic::Status>) -> u32 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn registration_requires_matching_identity_cluster_and_token() {
+async fn registration_requires_the_nodes_own_id_cluster_and_version() {
     let dir = tempfile::tempdir().unwrap();
     let m1 = start(dir.path(), 1).await;
     let created = m1.init_alone().await;
-    add_node(&[&m1], "a").await;
-    let mut node_client = NodeServiceClient::connect(format!("http://{}", m1.address)).await.unwrap();
-    let owner = v1::RegisterRequest {
+    let mut node = NodeServiceClient::new(m1.channel(&enroll_node(&m1, "a").await));
+    add_node(&[&m1], "b").await;
+    let own = v1::RegisterRequest {
         node: 1,
-        cluster: created.cluster.clone(),
+        cluster: created.cluster,
         name: "a".into(),
         data_address: "127.0.0.1:11".into(),
-        identity: vec![7; 16],
         process: 1,
         control_version: proto::control::CONTROL_VERSION,
         ..Default::default()
     };
-    let older = v1::RegisterRequest { control_version: 0, ..owner.clone() };
-    assert_eq!(code(node_client.register(older).await), 1109, "a blockd of another version");
-    assert_eq!(node_client.register(owner.clone()).await.unwrap().into_inner().node, 1);
-    let again = v1::RegisterRequest { process: 2, data_address: "127.0.0.1:12".into(), ..owner.clone() };
-    node_client.register(again.clone()).await.unwrap();
-
-    // A process with another state directory and address claims the same node id.
-    let other = v1::RegisterRequest { identity: vec![8; 16], data_address: "127.0.0.1:13".into(), ..owner };
-    let refused = node_client.register(other).await.unwrap_err();
-    let output = api::error::detail(&refused).unwrap();
-    assert_eq!((output.code, output.exit_code), (1107, 4));
-    assert!(output.message.contains("127.0.0.1:13") && output.message.contains("127.0.0.1:12"), "{output:?}");
-    // Reject a wrong cluster id, a missing cluster id, an unknown node id, a zero identity and a wrong token.
-    let wrong = v1::RegisterRequest { cluster: vec![3; 16], ..again.clone() };
-    assert_eq!(code(node_client.register(wrong).await), 1108);
-    let none = v1::RegisterRequest { cluster: Vec::new(), ..again.clone() };
-    assert_eq!(code(node_client.register(none.clone()).await), 1108);
-    assert_eq!(code(node_client.register(v1::RegisterRequest { node: 9, ..again.clone() }).await), 1007);
-    let anonymous = v1::RegisterRequest { identity: vec![0; 16], ..again };
-    assert_eq!(node_client.register(anonymous).await.unwrap_err().code(), tonic::Code::InvalidArgument);
-    let join = v1::RegisterRequest { node: 0, name: "b".into(), token: "x".into(), ..none };
-    assert_eq!(code(node_client.register(join.clone()).await), 1003);
-    // The Token call returns the token that lets the node join.
-    let token = m1.client().await.token(v1::TokenRequest {}).await.unwrap().into_inner().token;
-    assert_eq!(token, created.token);
+    assert_eq!(node.register(own.clone()).await.unwrap().into_inner().node, 1);
+    let moved = v1::RegisterRequest { data_address: "127.0.0.1:12".into(), ..own };
+    assert_eq!(code(node.register(v1::RegisterRequest { control_version: 0, ..moved.clone() }).await), 1109);
     assert_eq!(
-        node_client.register(v1::RegisterRequest { token, ..join }).await.unwrap().into_inner().node,
-        2
+        code(node.register(v1::RegisterRequest { cluster: vec![3; 16], ..moved.clone() }).await),
+        1108
     );
-    let nodes = m1.client().await.list_nodes(v1::ListNodesRequest {}).await.unwrap().into_inner().nodes;
-    assert_eq!(nodes[0].data_address, "127.0.0.1:12", "refused registrations change nothing");
+    assert_eq!(code(node.register(v1::RegisterRequest { node: 2, ..moved }).await), 2101);
+    assert_eq!(code(node.watch(v1::WatchRequest { node: 2, process: 1 }).await), 2101);
+    let nodes = m1.client().list_nodes(v1::ListNodesRequest {}).await.unwrap().into_inner().nodes;
+    assert_eq!(nodes[0].data_address, "127.0.0.1:11", "refused registrations change nothing");
     m1.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn init_with_a_wrong_member_fails_and_can_be_retried() {
+async fn promotion_at_a_wrong_address_fails_and_can_be_retried() {
     let dir = tempfile::tempdir().unwrap();
     let (m1, m2) = (start(dir.path(), 1).await, start(dir.path(), 2).await);
-    let member = |id, address: &str| MetadMember { id, address: address.into(), voter: true, matched: None };
+    m1.init_alone().await;
+    m2.join(&m1).await;
     let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-    for (id, address, want) in [
-        (2, "127.0.0.1", 1913),
-        (2, "127.0.0.1:74o0", 1913),
-        (0, m2.address.as_str(), 1913),
-        (2, m1.address.as_str(), 1904),
-        (3, m2.address.as_str(), 1904),
-        (2, closed.as_str(), 1903),
-    ] {
-        let members = vec![member(id, address)];
-        let init = v1::InitRequest {
-            name: "t".into(),
-            members,
-            request_id: address.bytes().cycle().take(16).collect(),
-        };
-        let started = Instant::now();
-        assert_eq!(code(m1.client().await.init(init).await), want, "{id}={address}");
-        assert!(started.elapsed() < Duration::from_secs(3), "the client waits 5 s");
+    for (address, want) in
+        [("127.0.0.1", 1913), ("127.0.0.1:74o0", 1913), (&m1.address, 1904), (&closed, 1903)]
+    {
+        let request = v1::AddMetadRequest { id: 2, address: address.into() };
+        assert_eq!(code(m1.client().add_metad(request).await), want, "{address}");
     }
-    let twice = vec![member(2, &m2.address), member(2, "127.0.0.1:9")];
-    let init = v1::InitRequest { name: "t".into(), members: twice, request_id: vec![5; 16] };
-    assert_eq!(code(m1.client().await.init(init).await), 1913);
-    // With the correct member list, the same metad creates the cluster.
-    let members = vec![member(2, &m2.address)];
-    let init = v1::InitRequest { name: "t".into(), members, request_id: vec![6; 16] };
-    m1.client().await.init(init).await.unwrap();
+    m1.client().add_metad(promote(2)).await.unwrap();
     add_node(&[&m1, &m2], "a").await;
-    // A member of that group cannot be an initial member of another.
-    let m3 = start(dir.path(), 3).await;
-    let members = vec![member(2, &m2.address)];
-    let init = v1::InitRequest { name: "u".into(), members, request_id: vec![7; 16] };
-    assert_eq!(code(m3.client().await.init(init).await), 1904);
-    for m in [m1, m2, m3] {
-        m.stop().await;
-    }
+    m1.stop().await;
+    m2.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -290,12 +327,13 @@ async fn a_message_for_another_metad_or_cluster_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let m1 = start(dir.path(), 1).await;
     m1.init_alone().await;
-    let mut peer = RaftServiceClient::connect(format!("http://{}", m1.address)).await.unwrap();
+    let mut peer = RaftServiceClient::new(m1.channel(&m1.tls()));
     let envelope =
-        |to, cluster: Vec<u8>| v1::RaftEnvelope { to, from: 2, cluster, voter: false, last_log_index: 0 };
+        |to, cluster: Vec<u8>| v1::RaftEnvelope { to, from: 1, cluster, voter: false, last_log_index: 0 };
     for (envelope, want) in [
         (envelope(7, Vec::new()), "this is metad 1, not 7"),
         (envelope(1, vec![5; 16]), "this metad belongs to another cluster"),
+        (v1::RaftEnvelope { from: 2, ..envelope(1, Vec::new()) }, "metad/1 may not act as metad 2"),
     ] {
         let call = v1::RaftRequest { envelope: Some(envelope), payload: Vec::new() };
         assert_eq!(peer.vote(call.clone()).await.unwrap_err().message(), want);
@@ -310,10 +348,7 @@ async fn a_message_for_another_metad_or_cluster_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_whose_state_is_lost_neither_votes_nor_follows() {
     let dir = tempfile::tempdir().unwrap();
-    let (m1, m2, m3) = (start(dir.path(), 1).await, start(dir.path(), 2).await, start(dir.path(), 3).await);
-    let members = vec![m1.member(), m2.member(), m3.member()];
-    let init = v1::InitRequest { name: "t".into(), members, request_id: vec![9; 16] };
-    let created = m1.client().await.init(init).await.unwrap().into_inner();
+    let (m1, m2, m3) = start_three(dir.path()).await;
     for n in 0..20 {
         add_node(&[&m1, &m2, &m3], &format!("n{n}")).await;
     }
@@ -323,30 +358,27 @@ async fn a_member_whose_state_is_lost_neither_votes_nor_follows() {
         if m.id == lost { stopped = Some(m) } else { all.push(m) }
     }
     stopped.unwrap().stop().await;
-    // Reinstall the metad with its old id and address.
+    // The metad keeps its credential and its address, but loses its database.
     let state = dir.path().join(format!("m{lost}"));
-    let address = std::fs::read(state.join("metad.addr")).unwrap();
-    std::fs::remove_dir_all(&state).unwrap();
-    std::fs::create_dir(&state).unwrap();
-    std::fs::write(state.join("metad.addr"), address).unwrap();
+    std::fs::remove_file(state.join("metad.redb")).unwrap();
+    std::fs::remove_dir_all(state.join("snapshots")).unwrap();
     let empty = start(dir.path(), lost).await;
     let others: Vec<&TestMetad> = all.iter().collect();
     add_node(&others, "later").await;
     wait_for_status(&others, &["METAD_DOWN"], false).await;
-    assert_eq!(empty.raft.metrics().borrow().last_log_index, None);
-    let mut peer = RaftServiceClient::connect(format!("http://{}", empty.address)).await.unwrap();
+    assert_eq!(empty.raft().metrics().borrow().last_log_index, None);
+    let mut peer = RaftServiceClient::new(empty.channel(&all[0].tls()));
     let envelope =
         v1::RaftEnvelope { to: lost, from: 1, cluster: Vec::new(), voter: true, last_log_index: 100 };
     let call = v1::RaftRequest { envelope: Some(envelope), payload: Vec::new() };
     assert_eq!(peer.vote(call).await.unwrap_err().message(), format!("metad {lost} has lost its state_dir"));
     // The remedy is to remove it and to add a metad with a new id.
     let leader = leader(&others);
-    leader.client().await.remove_metad(v1::RemoveMetadRequest { id: lost }).await.unwrap();
+    leader.client().remove_metad(remove(lost)).await.unwrap();
     empty.stop().await;
     std::fs::remove_dir_all(&state).unwrap();
     let new = start(dir.path(), 4).await;
-    let join = v1::AddMetadRequest { id: 4, address: new.address.clone(), token: created.token };
-    leader.client().await.add_metad(join).await.unwrap();
+    new.join_as_voter(leader).await;
     wait_for_status(&others, &[], true).await;
     for m in all.into_iter().chain([new]) {
         m.stop().await;
@@ -375,9 +407,8 @@ async fn backup_restores_into_a_new_group() {
     let dir = tempfile::tempdir().unwrap();
     let m1 = start(dir.path(), 1).await;
     let first = m1.init_alone().await;
-    add_node(&[&m1], "a").await;
-    let mut stream =
-        m1.client().await.backup(v1::BackupRequest { allow_stale: false }).await.unwrap().into_inner();
+    let (node, old_metad) = (enroll_node(&m1, "a").await, m1.tls());
+    let mut stream = m1.client().backup(v1::BackupRequest { allow_stale: false }).await.unwrap().into_inner();
     let mut parts = Vec::new();
     while let Some(part) = stream.message().await.unwrap() {
         parts.push(part);
@@ -390,36 +421,38 @@ async fn backup_restores_into_a_new_group() {
 
     let m2 = start(dir.path(), 2).await;
     let restore = async |m: &TestMetad, parts: &[v1::BackupPart]| {
-        m.client().await.restore(tokio_stream::iter(parts.to_vec())).await
+        m.bootstrap().restore(tokio_stream::iter(parts.to_vec())).await
     };
     let all_but_the_tail = &parts[..parts.len() - 1];
     assert_eq!(code(restore(&m2, all_but_the_tail).await), 1916);
     let created = restore(&m2, &parts).await.unwrap().into_inner();
-    assert_eq!((created.cluster, created.token), (first.cluster, first.token));
+    assert_eq!(created.cluster, first.cluster);
     assert_eq!(code(restore(&m2, &parts).await), 1915, "a second restore is refused");
     add_node(&[&m2], "b").await;
+    // The authority is in the backup. The nodes' certificates still work, but those of the old metads do not.
+    NodeServiceClient::new(m2.channel(&node)).removed_drives(v1::DriveIds::default()).await.unwrap();
+    assert_eq!(
+        code(ClusterServiceClient::new(m2.channel(&old_metad)).status(v1::StatusRequest {}).await),
+        2102
+    );
     // The restored state survives a restart, and other metads can join.
     m2.stop().await;
     let (m2, m3) = (start(dir.path(), 2).await, start(dir.path(), 3).await);
     add_node(&[&m2], "c").await;
-    let join = v1::AddMetadRequest { id: 3, address: m3.address.clone(), token: join_token(&m2).await };
-    m2.client().await.add_metad(join).await.unwrap();
-    let index = m2.raft.metrics().borrow().last_applied.unwrap().index;
+    m3.join_as_voter(&m2).await;
+    let index = m2.raft().metrics().borrow().last_applied.unwrap().index;
     applied(&m3, index).await;
     assert_eq!(names(leader(&[&m2, &m3])).await, ["a", "b", "c"]);
     m3.stop().await;
     m2.stop().await;
 }
 
-async fn join_token(m: &TestMetad) -> String {
-    m.client().await.token(v1::TokenRequest {}).await.unwrap().into_inner().token
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_member_becomes_a_voter_only_after_catching_up() {
     let dir = tempfile::tempdir().unwrap();
     let (m1, m2) = (start(dir.path(), 1).await, start(dir.path(), 2).await);
-    let token = m1.init_alone().await.token;
+    m1.init_alone().await;
+    m2.join(&m1).await;
     for n in 0..20 {
         add_node(&[&m1], &format!("n{n}")).await;
     }
@@ -437,8 +470,8 @@ async fn new_member_becomes_a_voter_only_after_catching_up() {
             }
         }
     });
-    let mut client = m1.client().await;
-    let joins = client.add_metad(v1::AddMetadRequest { id: 2, address, token });
+    let mut client = m1.client();
+    let joins = client.add_metad(v1::AddMetadRequest { id: 2, address });
     tokio::time::timeout(Duration::from_secs(20), joins).await.unwrap().unwrap();
     add_node(&[&m1, &m2], "later").await;
     m1.stop().await;

@@ -246,7 +246,7 @@ impl Metad {
     /// Applies a command immediately, bypassing the leader. Used to set up the cluster.
     pub fn apply_directly(&mut self, op: Op) -> Response {
         self.index = LogIndex(self.index.0 + 1);
-        let command = Command { at_ms: START_UNIX_MS, uptime_ms: 0, request: None, op };
+        let command = Command { at_ms: START_UNIX_MS, uptime_ms: 0, request: None, caller: None, op };
         self.state.apply(self.index, &command).response
     }
 }

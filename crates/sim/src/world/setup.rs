@@ -15,18 +15,12 @@ impl World {
     /// Formats the drives, registers nodes and drives with metad, and schedules the processes to start.
     pub fn create_cluster(&mut self) {
         let cluster = self.metad.cluster();
-        self.metad.apply_directly(Op::ClusterInit { cluster, name: "sim".into(), token: "t".into() });
+        self.metad.apply_directly(Op::ClusterInit { cluster, name: "sim".into() });
         for i in 0..self.hosts.len() {
             let name = format!("n{}", i + 1);
             let address = format!("{name}:1");
             let identity = i as u128 + 1;
-            self.metad.apply_directly(Op::NodeAdd {
-                name,
-                zone: String::new(),
-                address,
-                identity,
-                token: None,
-            });
+            self.metad.apply_directly(Op::NodeAdd { name, zone: String::new(), address, identity });
             self.create_drives(i);
             self.schedule(Span::millis(1), Scheduled::Start { host: i });
         }

@@ -10,14 +10,13 @@
 //! The file is written under a temporary name and renamed after it is flushed, so it is never seen
 //! incomplete.
 
-use crate::change::{Change, check_creatable};
+use crate::change::check_creatable;
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
-use crate::output::{Output, ago, count};
-use crate::values;
+use crate::output::{Output, ago};
 use api::v1;
 use api::v1::backup_part::Part;
-use client::control::{Rpc, call_once};
+use client::control::{LocalRpc, Rpc};
 use proto::text::format_size;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -38,8 +37,6 @@ const TRAILER_BYTES: u64 = 12;
 const HEADER_BYTES_MAX: u64 = 4096;
 /// The time that a metad may take to load the state and become the leader.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(300);
-/// The time that a metad may take to report its identity.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The first line of a backup file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -57,15 +54,15 @@ struct Header {
 
 /// Back up the cluster's metadata to a file.
 ///
-/// The cluster keeps running. The backup does not contain the data of volumes. It does contain the join
-/// token, so only its owner can read the file.
+/// The cluster keeps running. The backup does not contain the data of volumes. It does contain the key of
+/// the cluster's certificate authority, so only its owner can read the file.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("cluster backup monday.bak"))]
 pub struct Backup {
     /// File to create. It must not exist.
     file: PathBuf,
-    /// Accept a metad that is not the leader, whose state may be slightly out of date. Use this when a
-    /// majority of the metads is lost.
+    /// Accept a metad that is not the leader, whose state may be slightly out of date. Use this on
+    /// the host of a surviving voter when a majority of the metads is lost.
     #[arg(long)]
     allow_stale: bool,
 }
@@ -123,7 +120,7 @@ async fn download(path: &Path, parts: &mut tonic::Streaming<v1::BackupPart>) -> 
         applied: head.applied,
     };
     let line = serde_json::to_string(&header).expect("the header serializes") + "\n";
-    // The state includes the join token. The mode only applies to a new file, so remove any leftover first.
+    // The state includes the authority's key. The mode only applies to a new file, so remove any leftover first.
     let _ = std::fs::remove_file(path);
     let file = File::options().write(true).create_new(true).mode(0o600).open(path);
     let mut out = BufWriter::new(file.map_err(io_error)?);
@@ -217,38 +214,39 @@ impl BackupFile {
 
 /// Restore the cluster's metadata from a backup, after a majority of the metads was lost.
 ///
-/// `--endpoint` must name a metad with an empty state directory. Writes made since the backup are not lost,
+/// Run this on a host whose metad has an empty state directory. Writes made since the backup are not lost,
 /// because the drives hold them. Each volume stays frozen until its drives have reported their contents.
 ///
-/// The cluster's previous metads must never be started again.
+/// The cluster's previous metads must never be started again. Empty their state directories, and add them with
+/// `cluster join`.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!(
-    "--endpoint m1:7400 cluster restore monday.bak --metad 2=m2:7400 --metad 3=m3:7400",
-))]
+#[command(after_help = examples!("cluster restore monday.bak"))]
 pub struct Restore {
     /// File that `cluster backup` wrote.
     file: PathBuf,
-    #[command(flatten)]
-    metads: NewMetads,
 }
 
 impl Restore {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let backup = BackupFile::verify(&self.file)?;
-        let (address, name) = (first_endpoint(context)?, &backup.header.name);
+        let (socket, name) = (context.local_socket()?, &backup.header.name);
         let age = ago(backup.header.taken_ms);
-        let action = format!("restore cluster {name} on {address} from a backup taken {age} {WARNING}");
-        let change = context.destructive_change(&action, name)?;
+        let action = format!("restore cluster {name} on this host from a backup taken {age} {WARNING}");
+        context.confirm(&action, name)?;
+        let change = context.local_change(&action)?;
         let restored =
-            change.send_once(&address, RESTORE_TIMEOUT, backup.into_stream(), Rpc::restore).await?;
-        self.metads.finish(context, &change, restored).await
+            change.send_local(&socket, RESTORE_TIMEOUT, backup.into_stream(), LocalRpc::restore).await?;
+        let next =
+            "On each other host, empty metad's state_dir and run `blockctl cluster join` with a new token.";
+        Ok(restored.map_or_else(|| change.preview(), |restored| report(&restored, next)))
     }
 }
 
 /// Rebuild the cluster's metadata from the drives, when the metads are lost and there is no backup.
 ///
-/// `--endpoint` must name a metad with an empty state directory, and at least one node must be running.
-/// Volumes and their snapshots are recovered. Snapshot names, policies and settings are not.
+/// Run this on a host whose metad has an empty state directory. Volumes and their snapshots are recovered.
+/// Snapshot names, policies, settings and users are not. The cluster gets a new certificate authority, so every
+/// host must then run `cluster join` with a new token.
 ///
 /// The cluster's previous metads must never be started again.
 #[derive(clap::Args, Debug)]
@@ -263,22 +261,45 @@ pub struct RecoverFromDrives {
     /// Name of the cluster.
     #[arg(long, default_value = "blockd")]
     name: String,
-    /// Do not require a running node to confirm the ID. If the ID is wrong, no node will be able to join.
+    /// Name of this host in the cluster [default: the short host name]
+    #[arg(long)]
+    node_name: Option<String>,
+    /// Do not compare the ID with that of the node on this host. If the ID is wrong, no node will be able to join.
     #[arg(long)]
     offline: bool,
-    #[command(flatten)]
-    metads: NewMetads,
 }
 
 impl RecoverFromDrives {
     pub async fn run(self, context: &Context) -> Result<Output> {
-        let (address, name) = (first_endpoint(context)?, self.name);
-        let action = format!("rebuild the metadata of cluster {name} on {address} from the drives {WARNING}");
-        let change = context.destructive_change(&action, &name)?;
-        let request = v1::RecoverRequest { cluster: self.cluster.to_vec(), name, offline: self.offline };
-        let restored = change.send_once(&address, RESTORE_TIMEOUT, request, Rpc::recover_from_drives).await?;
-        self.metads.finish(context, &change, restored).await
+        if !self.offline {
+            confirm_cluster_id(context, &hex::encode(self.cluster))?;
+        }
+        let (socket, name, host_name) =
+            (context.local_socket()?, self.name, self.node_name.unwrap_or_default());
+        let action = format!("rebuild the metadata of cluster {name} on this host from the drives {WARNING}");
+        context.confirm(&action, &name)?;
+        let change = context.local_change(&action)?;
+        let request = v1::RecoverRequest { cluster: self.cluster.to_vec(), name, host_name };
+        let restored =
+            change.send_local(&socket, RESTORE_TIMEOUT, request, LocalRpc::recover_from_drives).await?;
+        let next = "The certificate authority is new. On every host, including this one, run `blockctl cluster join` \
+                    with a new token.";
+        Ok(restored.map_or_else(|| change.preview(), |restored| report(&restored, next)))
     }
+}
+
+/// Fails unless the node on this host belongs to cluster `id`. The empty state of a recovery would fit any ID.
+fn confirm_cluster_id(context: &Context, id: &str) -> Result<()> {
+    let dir = context.dev_cluster()?.map_or("/var/lib/blockd".into(), |cluster| cluster.node_state_dir(1));
+    let (cause, fix) = match pki::Credential::load(&dir.join(api::enroll::CREDENTIAL_FILE)) {
+        Ok(Some(credential)) => match format!("{:032x}", credential.identity().cluster.0) {
+            own if own == id => return Ok(()),
+            own => (format!("the node on this host belongs to {own}"), "correct --cluster"),
+        },
+        _ => (format!("{} holds no credential of a node", dir.display()), "check the ID and add --offline"),
+    };
+    let message = format!("no node confirms the cluster ID {id}; nothing was changed");
+    Err(CliError::new(1784, exit::PRECONDITION, message).cause(cause).fix(fix))
 }
 
 const WARNING: &str = "(the previous metads must never be started again)";
@@ -287,74 +308,18 @@ fn parse_cluster_id(text: &str) -> std::result::Result<[u8; 16], &'static str> {
     hex::FromHex::from_hex(text).ok().filter(|id| *id != [0; 16]).ok_or("expected 32 hexadecimal digits")
 }
 
-/// Returns the metad that is to hold the restored state. The request must not be retried on another one.
-fn first_endpoint(context: &Context) -> Result<String> {
-    let first = context.endpoints()?.into_iter().next();
-    first.ok_or_else(|| CliError::usage("no metad address is known", "add --endpoint HOST:PORT"))
-}
-
-#[derive(clap::Args, Debug)]
-struct NewMetads {
-    /// Another metad to add afterwards. Its state directory must be empty. Repeat for each one.
-    #[arg(long, value_name = "ID=HOST:PORT", value_parser = values::metad)]
-    metad: Vec<(u64, String)>,
-}
-
-impl NewMetads {
-    /// Completes a restore. Without a response it was a dry run, and the metads are only checked.
-    async fn finish(
-        &self,
-        context: &Context,
-        change: &Change,
-        restored: Option<v1::RestoreResponse>,
-    ) -> Result<Output> {
-        if let Some(restored) = restored {
-            return self.join(context, &restored).await;
-        }
-        for (id, address) in &self.metad {
-            let cause = match call_once(address, PROBE_TIMEOUT, v1::MetadRequest {}, Rpc::metad).await {
-                Ok(info) if info.id != *id => format!("the metad at {address} has ID {}", info.id),
-                Ok(info) if !info.cluster.is_empty() => "its state_dir is not empty".into(),
-                Ok(_) => continue,
-                Err(_) => format!("it does not respond at {address}"),
-            };
-            let message = format!("metad {id} would not join the restored cluster");
-            let fix = "start the metad with an empty state_dir, and check its ID and address";
-            return Err(CliError::new(1917, exit::PRECONDITION, message).cause(cause).fix(fix));
-        }
-        Ok(change.preview())
-    }
-
-    /// Adds these metads to the restored cluster one at a time, and reports the result of the whole restore.
-    async fn join(&self, context: &Context, restored: &v1::RestoreResponse) -> Result<Output> {
-        let (name, token) = (&restored.name, &restored.token);
-        let control = context.control()?.with_timeout(super::JOIN_TIMEOUT);
-        for (index, (id, address)) in self.metad.iter().enumerate() {
-            let request = v1::AddMetadRequest { id: *id, address: address.clone(), token: token.clone() };
-            if let Err(error) = control.call(request, Rpc::add_metad).await.map_err(CliError::from) {
-                // A second restore would be refused, so give the user the commands for the remaining steps.
-                let join = |(id, address): &(u64, String)| {
-                    format!("blockctl cluster join {token} --id {id} --address {address}")
-                };
-                let commands: Vec<_> = self.metad[index..].iter().map(join).collect();
-                let message = format!("cluster {name} was restored, but metad {id} did not join it");
-                return Err(CliError::new(1917, error.exit, message)
-                    .cause(error.message)
-                    .fix(format!("start the metad, then run: {}", commands.join("; "))));
-            }
-        }
-        let (cluster, metads) = (hex::encode(&restored.cluster), self.metad.len() + 1);
-        let text = format!(
-            "Restored cluster {name} ({cluster}) with {}\nJoin token: {token}\n\
-             Volumes stay frozen until their drives have reported. \
-             To follow this, run: blockctl cluster status",
-            count(metads, "metad")
-        );
-        let json = json!({
-            "cluster": cluster, "name": name, "token": token, "volumes": restored.volumes, "metads": metads,
-        });
-        Ok(Output::new("cluster.restore/1", json, text))
-    }
+/// Describes a restored cluster. `next` is the operator's next step.
+fn report(restored: &v1::RestoreResponse, next: &str) -> Output {
+    let (cluster, name) = (hex::encode(&restored.cluster), &restored.name);
+    let text = format!(
+        "Restored cluster {name} ({cluster}) with one metad\n{next}\n\
+         Volumes stay frozen until their drives have reported. To follow this, run: blockctl cluster status"
+    );
+    Output::new(
+        "cluster.restore/1",
+        json!({"cluster": cluster, "name": name, "volumes": restored.volumes}),
+        text,
+    )
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! `blockctl cluster` and `blockctl events`: the cluster as a whole, its metads, settings and event log.
 
+mod access;
 mod backup;
+mod enroll;
 mod orphans;
 mod status;
 
@@ -8,47 +10,29 @@ use super::job;
 use crate::change::Change;
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
-use crate::output::{Output, ago, details, list, table};
+use crate::output::{Output, ago, list, table};
 use crate::values;
 use api::v1;
-use client::control::{Control, Rpc, request_id};
+use client::control::{Rpc, request_id};
 use serde_json::{Map, Value, json};
 use std::time::Duration;
 
-/// The time that a new metad may take to receive the cluster's state.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(90);
 /// The time that the metads may take to find each other at new addresses and elect a leader.
 const SET_ADDRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(clap::Subcommand, Debug)]
 #[command(infer_subcommands = true)]
 pub enum Command {
-    /// Create a new cluster and print its join token.
-    ///
-    /// Run this once, with `--endpoint` set to a metad that does not belong to a cluster yet.
-    #[command(after_help = examples!(
-        "cluster init",
-        "--endpoint m1:7400 cluster init --metad 2=m2:7400 --metad 3=m3:7400",
-    ))]
-    Init {
-        /// Name of the cluster.
-        #[arg(long, default_value = "blockd")]
-        name: String,
-        /// Another metad to include, besides the one at `--endpoint`. Repeat for each one.
-        #[arg(long, value_name = "ID=HOST:PORT", value_parser = values::metad)]
-        metad: Vec<(u64, String)>,
-    },
-    /// Add a metad to the cluster.
-    #[command(after_help = examples!("cluster join $TOKEN --id 4 --address m4:7400"))]
-    Join {
-        /// Join token, as printed by `cluster token`.
-        token: String,
-        /// ID of the new metad, from its metad.toml.
-        #[arg(long)]
+    Init(enroll::Init),
+    Join(enroll::Join),
+    /// List the metads: the voters, which hold the metadata, and the standbys.
+    #[command(after_help = examples!("cluster metads"))]
+    Metads,
+    /// Make a standby metad a voter.
+    #[command(after_help = examples!("cluster promote 4"))]
+    Promote {
+        /// ID of the metad, as listed by `cluster metads`.
         id: u64,
-        /// Address at which the other metads can reach the new one.
-        #[arg(long, value_name = "HOST:PORT", value_parser = values::endpoint)]
-        address: String,
     },
     /// Change the addresses of metads that have moved.
     ///
@@ -63,7 +47,7 @@ pub enum Command {
         #[arg(value_name = "ID=HOST:PORT", value_parser = values::metad, required = true)]
         metads: Vec<(u64, String)>,
     },
-    /// Remove a metad from the cluster.
+    /// Remove a metad from the cluster, and revoke its certificate.
     #[command(after_help = examples!("cluster leave --id 3"))]
     Leave {
         /// ID of the metad to remove.
@@ -92,9 +76,8 @@ pub enum Command {
     RecoverFromDrives(backup::RecoverFromDrives),
     Adopt(orphans::Adopt),
     Discard(orphans::Discard),
-    /// Print the token that nodes and metads need to join the cluster.
-    #[command(after_help = examples!("cluster token"))]
-    Token,
+    Token(access::Token),
+    RotateCa(access::RotateCa),
     /// Show or change cluster-wide settings.
     #[command(subcommand, after_help = examples!("cluster config get"))]
     Config(Config),
@@ -103,19 +86,15 @@ pub enum Command {
 impl Command {
     pub async fn run(self, context: &Context) -> Result<Output> {
         match self {
-            Command::Init { name, metad } => init(context, name, metad).await,
-            Command::Join { token, id, address } => {
-                let change = context.change(&format!("add metad {id} at {address} to the cluster"))?;
-                let request = v1::AddMetadRequest { id, address: address.clone(), token };
-                let change = change.with_timeout(JOIN_TIMEOUT);
-                change.send(request, Rpc::add_metad).await?;
-                Ok(change.report(Output::message("cluster.join/1", format!("Added metad {id} at {address}"))))
-            }
+            Command::Init(args) => args.run(context).await,
+            Command::Join(args) => args.run(context).await,
+            Command::Metads => access::metads(context).await,
+            Command::Promote { id } => access::promote(context, id).await,
             Command::SetAddress { metads } => set_addresses(context, metads).await,
             Command::Leave { id } => {
                 let action = format!("remove metad {id} from the cluster");
                 let change = context.destructive_change(&action, &id.to_string())?;
-                change.send(v1::RemoveMetadRequest { id }, Rpc::remove_metad).await?;
+                change.send(v1::RemoveMetadRequest { id, demote: false }, Rpc::remove_metad).await?;
                 Ok(change.report(Output::message("cluster.leave/1", format!("Removed metad {id}"))))
             }
             Command::Status => status::run(context).await,
@@ -130,10 +109,8 @@ impl Command {
             Command::RecoverFromDrives(args) => args.run(context).await,
             Command::Adopt(args) => args.run(context).await,
             Command::Discard(args) => args.run(context).await,
-            Command::Token => {
-                let token = context.control()?.call(v1::TokenRequest {}, Rpc::token).await?.token;
-                Ok(Output::new("cluster.token/1", json!({"token": token}), token))
-            }
+            Command::Token(args) => args.run(context).await,
+            Command::RotateCa(args) => args.run(context).await,
             Command::Config(command) => command.run(context).await,
         }
     }
@@ -142,26 +119,13 @@ impl Command {
 async fn set_addresses(context: &Context, metads: Vec<(u64, String)>) -> Result<Output> {
     let moves: Vec<String> = metads.iter().map(|(id, address)| format!("metad {id} to {address}")).collect();
     // The usual endpoints may all be outdated.
-    let endpoints = metads.iter().map(|(_, address)| address.clone()).chain(context.endpoints()?).collect();
+    let control = context.control()?.with_timeout(SET_ADDRESS_TIMEOUT);
+    control.prefer(metads.iter().map(|(_, address)| address.clone()));
     let member = |(id, address)| v1::MetadMember { id, address, voter: true, matched: None };
     let request = v1::SetMetadAddressesRequest { members: metads.into_iter().map(member).collect() };
-    let control = Control::new(endpoints, SET_ADDRESS_TIMEOUT)?;
     let change = Change::new(control, &format!("move {}", list(&moves)), context.dry_run);
     change.send(request, Rpc::set_metad_addresses).await?;
     Ok(change.report(Output::message("cluster.set-address/1", format!("Moved {}", list(&moves)))))
-}
-
-async fn init(context: &Context, name: String, metads: Vec<(u64, String)>) -> Result<Output> {
-    let change = context.change(&format!("create cluster {name}"))?;
-    let member = |(id, address)| v1::MetadMember { id, address, voter: true, matched: None };
-    let members = metads.into_iter().map(member).collect();
-    let request = v1::InitRequest { name: name.clone(), members, request_id: request_id() };
-    let Some(created) = change.send(request, Rpc::init).await? else { return Ok(change.preview()) };
-
-    let id = hex::encode(&created.cluster);
-    let json = json!({"name": name, "cluster": id, "token": created.token});
-    let details = details(&[("Cluster ID", id), ("Join token", created.token)]);
-    Ok(Output::new("cluster.init/1", json, format!("Created cluster {name}\n{details}")))
 }
 
 #[derive(clap::Subcommand, Debug)]
@@ -237,12 +201,14 @@ impl Events {
             json!({
                 "number": event.number, "time_ms": event.time_ms, "severity": event.severity,
                 "kind": event.kind, "text": event.text,
+                "caller": Some(&event.caller).filter(|caller| !caller.is_empty()),
             })
         };
         let json = json!({"events": Value::from_iter(events.iter().map(to_json))});
-        let row =
-            |event: v1::Event| [event.number.to_string(), ago(event.time_ms), event.severity, event.text];
-        let text = table(&["NUMBER", "TIME", "SEVERITY", "EVENT"], events.into_iter().map(row));
+        let row = |event: v1::Event| {
+            [event.number.to_string(), ago(event.time_ms), event.severity, event.caller, event.text]
+        };
+        let text = table(&["NUMBER", "TIME", "SEVERITY", "CALLER", "EVENT"], events.into_iter().map(row));
         Ok(Output::new("events/1", json, text))
     }
 }

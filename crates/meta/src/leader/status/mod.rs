@@ -464,6 +464,7 @@ fn events(state: &MetaState, after: u64, limit: usize) -> Vec<EventView> {
             severity: e.kind.severity(),
             kind: e.kind.name().to_owned(),
             message: e.kind.to_string(),
+            caller: e.caller.clone(),
         })
         .collect()
 }

@@ -1,6 +1,6 @@
 //! The command handlers of the state machine, one module per topic.
 //!
-//! `MetaState::dispatch` routes each operation to an `apply_*` method. The handlers share these conventions:
+//! `MetaState::dispatch_op` routes each operation to an `apply_*` method. The handlers share these conventions:
 //!
 //! - `at` is the command's timestamp in Unix milliseconds. It only dates things. A timer uses
 //!   `MetaState::uptime_ms`, because the wall clock can jump.
@@ -27,7 +27,7 @@ pub(crate) mod volume;
 
 use crate::api::admin::AdminResponse;
 use crate::api::answer::Response;
-use crate::api::command::{Command, Op};
+use crate::api::command::Op;
 use crate::api::refusal::AdminRefusal;
 use crate::state::MetaState;
 
@@ -37,13 +37,11 @@ pub(super) type Decision = Result<AdminResponse, AdminRefusal>;
 impl MetaState {
     /// Routes a command to the handler for its topic.
     #[expect(clippy::too_many_lines, reason = "a routing table that lists every operation")]
-    pub(super) fn dispatch(&mut self, command: &Command) -> Response {
-        let (at, op) = (command.at_ms, &command.op);
+    pub(super) fn dispatch_op(&mut self, at: u64, op: &Op) -> Response {
         match op {
-            Op::ClusterInit { cluster, name, token } => {
-                Response::Admin(self.apply_cluster_init(at, *cluster, name, token))
-            }
+            Op::ClusterInit { cluster, name } => Response::Admin(self.apply_cluster_init(at, *cluster, name)),
             Op::SettingSet { setting } => Response::Admin(self.apply_setting(at, *setting)),
+            Op::Access(op) => Response::Admin(self.dispatch_access(at, op)),
             Op::Tick => Response::Internal(true),
             Op::NodeAdd { .. }
             | Op::NodeRegister { .. }

@@ -27,16 +27,16 @@ const MOUNTS_MAX: usize = 256;
 const READMIT_PROCESS_STEP: u64 = 1_000_000;
 
 impl MetaState {
-    pub(crate) fn apply_cluster_init(&mut self, at: u64, id: ClusterId, name: &str, token: &str) -> Decision {
+    pub(crate) fn apply_cluster_init(&mut self, at: u64, id: ClusterId, name: &str) -> Decision {
         check_name(name)?;
         if let Some(c) = &self.header.cluster {
             return Err(AdminRefusal::ClusterExists { name: c.name.clone() });
         }
-        let cluster = Cluster { id, name: name.to_owned(), token: token.to_owned(), created_ms: at };
+        let cluster = Cluster { id, name: name.to_owned(), created_ms: at };
         self.header.cluster = Some(cluster);
         self.mark_dirty(Key::Settings);
         self.log_event(at, EventKind::ClusterCreated { name: name.to_owned() });
-        Ok(AdminResponse::ClusterCreated { cluster: id, token: token.to_owned() })
+        Ok(AdminResponse::ClusterCreated { cluster: id })
     }
 
     pub(crate) fn apply_setting(&mut self, at: u64, setting: Setting) -> Decision {
@@ -52,8 +52,8 @@ impl MetaState {
 
     pub(crate) fn dispatch_node(&mut self, at: u64, op: &Op) -> Response {
         match op {
-            Op::NodeAdd { name, zone, address, identity, token } => {
-                Response::Admin(self.apply_node_add(at, name, zone, address, *identity, token.as_deref()))
+            Op::NodeAdd { name, zone, address, identity } => {
+                Response::Admin(self.apply_node_add(at, name, zone, address, *identity))
             }
             Op::NodeRegister { node, zone, address, identity, process } => {
                 Response::Admin(self.apply_node_register(*node, zone, address, *identity, *process))
@@ -95,20 +95,9 @@ impl MetaState {
         }
     }
 
-    fn apply_node_add(
-        &mut self,
-        at: u64,
-        name: &str,
-        zone: &str,
-        address: &str,
-        identity: u128,
-        token: Option<&str>,
-    ) -> Decision {
+    fn apply_node_add(&mut self, at: u64, name: &str, zone: &str, address: &str, identity: u128) -> Decision {
         let cluster = self.header.cluster.as_ref().ok_or(AdminRefusal::NoCluster)?;
         let cluster_id = cluster.id;
-        if token.is_some_and(|t| t != cluster.token) {
-            return Err(AdminRefusal::BadToken);
-        }
         check_name(name)?;
         if !zone.is_empty() {
             check_name(zone)?;
@@ -146,7 +135,7 @@ impl MetaState {
         Ok(AdminResponse::NodeAdded { node: id, cluster: cluster_id })
     }
 
-    /// Registers a blockd process. The first process to register binds the node to the identity in its state
+    /// Registers a blockd process. The first process to register binds the node to the key in its state
     /// directory. Other machines that are configured with the same node ID are then refused.
     fn apply_node_register(
         &mut self,
@@ -242,6 +231,7 @@ impl MetaState {
             self.set_assigned(branch, None);
         }
         self.nodes.remove(&id);
+        self.revoke_node(id);
         self.note_mass_failure_end(was_mass_failure);
         self.index.node_names.remove(&name);
         self.mark_dirty(Key::Node(id));

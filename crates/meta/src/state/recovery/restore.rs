@@ -88,10 +88,10 @@ impl MetaState {
     /// # Panics
     ///
     /// Panics if `name` is not a valid name.
-    pub fn from_drives(cluster: ClusterId, name: &str, token: &str, at_ms: u64) -> MetaState {
+    pub fn from_drives(cluster: ClusterId, name: &str, at_ms: u64) -> MetaState {
         let mut state = MetaState::new();
         // The caller has checked the name.
-        let created = state.apply_cluster_init(at_ms, cluster, name, token);
+        let created = state.apply_cluster_init(at_ms, cluster, name);
         assert!(created.is_ok(), "cluster init failed on an empty state: {created:?}");
         let mut state = state.restored(at_ms);
         let recovery = state.recovery.as_mut().expect("just restored");

@@ -160,7 +160,7 @@ impl Fleet {
             ..Fleet::default()
         };
         fleet.event(ServiceEvent::BecameLeader);
-        let init = AdminRequest::ClusterInit { cluster: ClusterId(7), name: "c".into(), token: "t".into() };
+        let init = AdminRequest::ClusterInit { cluster: ClusterId(7), name: "c".into() };
         fleet.admin(init).expect("the cluster is initialized");
         for n in 1..=nodes {
             fleet.add(n);
@@ -194,7 +194,6 @@ impl Fleet {
             zone: String::new(),
             address: format!("h{n}:1"),
             identity: u128::from(n),
-            token: Some("t".into()),
         };
         self.admin(add).expect("a node joins");
         let (node, drive) = (NodeId(n), drive(n));

@@ -49,7 +49,7 @@ impl World {
     /// Creates a cluster with nodes 1 to `nodes`, all up and each with a confirmed drive.
     pub fn with_nodes(nodes: u32) -> World {
         let mut world = World { at_ms: 1_000_000, ..World::default() };
-        let init = Op::ClusterInit { cluster: ClusterId(77), name: "test".into(), token: "secret".into() };
+        let init = Op::ClusterInit { cluster: ClusterId(77), name: "test".into() };
         world.admin(init).expect("the cluster is initialized");
         for n in 1..=nodes {
             world.add_node(n);
@@ -66,8 +66,7 @@ impl World {
 
     /// Adds node `n` with a confirmed drive, and marks it up.
     pub fn add_node(&mut self, n: u32) {
-        let added =
-            self.admin(node_add_op(&format!("node-{n}"), &format!("10.0.0.{n}:1"), n.into(), Some("secret")));
+        let added = self.admin(node_add_op(&format!("node-{n}"), &format!("10.0.0.{n}:1"), n.into()));
         assert_eq!(added, Ok(AdminResponse::NodeAdded { node: NodeId(n), cluster: ClusterId(77) }));
         let drive = drive_of(n);
         self.admin(Op::DriveAdd { node: NodeId(n), drive, capacity: 100 << 30, path: "/dev/x".into() })
@@ -91,6 +90,7 @@ impl World {
             at_ms: self.at_ms,
             uptime_ms: self.at_ms - self.stopped_ms,
             request: request.map(RequestId),
+            caller: None,
             op,
         };
         let command = Command::decode(&command.encode()).expect("an encoded command decodes");
@@ -337,9 +337,9 @@ pub fn attach_with(
 }
 
 /// Builds a command that adds a node without a zone.
-pub fn node_add_op(name: &str, address: &str, identity: u128, token: Option<&str>) -> Op {
-    let (name, address, token) = (name.into(), address.into(), token.map(Into::into));
-    Op::NodeAdd { name, zone: String::new(), address, identity, token }
+pub fn node_add_op(name: &str, address: &str, identity: u128) -> Op {
+    let (name, address) = (name.into(), address.into());
+    Op::NodeAdd { name, zone: String::new(), address, identity }
 }
 
 /// Builds the report of a mount of node `n`'s drive, with the given mount history.

@@ -103,7 +103,6 @@ fn nodes_that_never_started_do_not_count_toward_a_mass_failure() {
             zone: String::new(),
             address: "h:1".into(),
             identity: 0,
-            token: None,
         };
         fleet.admin(add).expect("added");
     }

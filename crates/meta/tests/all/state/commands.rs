@@ -17,6 +17,7 @@ fn an_unknown_command_is_an_error_and_never_skipped() {
         at_ms: 1,
         uptime_ms: 0,
         request: None,
+        caller: None,
         op: Op::Release { branch: BranchId(1), epoch: Epoch(1) },
     }
     .encode();
@@ -34,10 +35,10 @@ fn an_unknown_command_is_an_error_and_never_skipped() {
 #[test]
 fn a_cluster_is_initialized_only_once() {
     let mut world = World::default();
-    let init = Op::ClusterInit { cluster: ClusterId(5), name: "c".into(), token: "t".into() };
-    let node = node_add_op("a", "x:1", 1, None);
+    let init = Op::ClusterInit { cluster: ClusterId(5), name: "c".into() };
+    let node = node_add_op("a", "x:1", 1);
     assert_eq!(world.admin(node), Err(AdminRefusal::NoCluster));
-    let created = AdminResponse::ClusterCreated { cluster: ClusterId(5), token: "t".into() };
+    let created = AdminResponse::ClusterCreated { cluster: ClusterId(5) };
     assert_eq!(world.admin(init.clone()), Ok(created));
     assert_eq!(world.admin(init), Err(AdminRefusal::ClusterExists { name: "c".into() }));
     assert_eq!(world.admin(Op::SettingSet { setting: Setting::DownOut(20_000) }), Ok(AdminResponse::Done));
@@ -369,7 +370,8 @@ fn the_event_log_and_response_cache_are_bounded() {
         index += 1;
         let op = Op::SettingSet { setting: Setting::DownOut(60_000 + i) };
         let request = Some(proto::RequestId(u128::from(i)));
-        let outcome = state.apply(proto::LogIndex(index), &Command { at_ms: i, uptime_ms: i, request, op });
+        let outcome = state
+            .apply(proto::LogIndex(index), &Command { at_ms: i, uptime_ms: i, request, caller: None, op });
         assert!(
             outcome.changes.len() <= 7,
             "only the header, settings, and rotated event and response rows change"

@@ -1,6 +1,7 @@
 //! Tests of the replicated state, by feature. They apply commands to a `World` and check the exact responses.
 //! Some files end with tests of the leader's part in the same feature.
 
+mod access;
 mod clones;
 mod commands;
 mod consolidate;

@@ -13,21 +13,19 @@ use proto::control::{ChangeCause, MetaRefusal, MetaResponse};
 use proto::{ClusterId, DriveId, JobId, MountId, NodeId, ProcessNumber};
 
 #[test]
-fn a_node_joins_with_the_token_and_is_known_by_its_identity() {
+fn a_node_is_known_by_its_identity() {
     let mut world = World::with_nodes(1);
-    let join = |name: &str, identity, token: &str| Op::NodeAdd {
+    let join = |name: &str, identity| Op::NodeAdd {
         name: name.into(),
         zone: "z1".into(),
         address: "10.9.9.9:1".into(),
         identity,
-        token: Some(token.into()),
     };
-    assert_eq!(world.admin(join("b", 2, "wrong")), Err(AdminRefusal::BadToken));
     let b = AdminResponse::NodeAdded { node: NodeId(2), cluster: ClusterId(77) };
-    assert_eq!(world.admin(join("b", 2, "secret")), Ok(b.clone()));
-    assert_eq!(world.admin(join("b", 2, "secret")), Ok(b), "the same node may join again");
-    assert_eq!(world.refusal_code(join("b", 3, "secret")), 1107, "the name belongs to another identity");
-    assert_eq!(world.admin(join("node-1", 1, "secret")).map(|_| ()), Ok(()));
+    assert_eq!(world.admin(join("b", 2)), Ok(b.clone()));
+    assert_eq!(world.admin(join("b", 2)), Ok(b), "the same node may join again");
+    assert_eq!(world.refusal_code(join("b", 3)), 1107, "the name belongs to another identity");
+    assert_eq!(world.admin(join("node-1", 1)).map(|_| ()), Ok(()));
     assert_eq!(world.state.nodes()[&NodeId(1)].address, "10.9.9.9:1", "rejoining updates the address");
     assert!(world.state.node_down(NodeId(2)), "a node is down until its first heartbeat");
 }
@@ -35,7 +33,7 @@ fn a_node_joins_with_the_token_and_is_known_by_its_identity() {
 #[test]
 fn a_node_belongs_to_the_state_directory_that_registered_first() {
     let mut world = World::with_nodes(1);
-    let add = |name| node_add_op(name, "127.0.0.1:0", 0, None);
+    let add = |name| node_add_op(name, "127.0.0.1:0", 0);
     let node = NodeId(2);
     let register = |identity, address: &str, process| Op::NodeRegister {
         node,
@@ -81,7 +79,7 @@ fn a_node_belongs_to_the_state_directory_that_registered_first() {
 fn a_readmitted_node_passes_to_one_new_state_directory_and_shuts_out_the_old_one() {
     let mut world = World::with_nodes(1);
     let node = NodeId(1);
-    let join = |identity| node_add_op("node-1", "new:1", identity, Some("secret"));
+    let join = |identity| node_add_op("node-1", "new:1", identity);
     let old_host = || Op::NodeRegister {
         node,
         zone: String::new(),

@@ -594,7 +594,7 @@ fn a_volume_that_grew_onto_unknown_drives_waits_for_them() {
     for from_drives in [false, true] {
         let state = match from_drives {
             false => backup.state.clone().restored(RESTORE_MS),
-            true => MetaState::from_drives(ClusterId(77), "c", "t", RESTORE_MS),
+            true => MetaState::from_drives(ClusterId(77), "c", RESTORE_MS),
         };
         install_state(&mut world, state);
         for n in 1..=6 {
@@ -713,7 +713,7 @@ fn volumes_snapshots_and_clones_are_recovered_from_the_drives_alone() {
     world.snapshot(v, "s").unwrap();
     let c = clone(&mut world, branch, [1, 2, 3]);
     let truth = world.state.clone();
-    install_state(&mut world, MetaState::from_drives(ClusterId(77), "c", "t", RESTORE_MS));
+    install_state(&mut world, MetaState::from_drives(ClusterId(77), "c", RESTORE_MS));
     (1..=3).for_each(|n| rejoin(&mut world, n));
     report_from(&mut world, &truth, &[1, 2, 3]);
     assert_eq!(world.lookup("v").1, branch);
@@ -731,7 +731,7 @@ fn volumes_snapshots_and_clones_are_recovered_from_the_drives_alone() {
 
 /// Rebuilds the metadata of nodes 1 to 6 from their drives, which report in the given order.
 fn rebuild(world: &mut World, order: [u32; 6], truth_of: impl Fn(u32) -> MetaState) {
-    install_state(world, MetaState::from_drives(ClusterId(77), "c", "t", RESTORE_MS));
+    install_state(world, MetaState::from_drives(ClusterId(77), "c", RESTORE_MS));
     for n in order {
         rejoin(world, n);
         report(world, &truth_of(n), n);
@@ -793,7 +793,7 @@ fn snapshots_and_clones_of_a_shrunk_volume_keep_their_size() {
     world.snapshot(volume, "s").unwrap();
     let c = clone(&mut world, branch, [1, 2, 3]);
     let truth = world.state.clone();
-    install_state(&mut world, MetaState::from_drives(ClusterId(77), "c", "t", RESTORE_MS));
+    install_state(&mut world, MetaState::from_drives(ClusterId(77), "c", RESTORE_MS));
     for n in 1..=3 {
         rejoin(&mut world, n);
         let mut inventory = inventory_of(&truth, drive_of(n));
@@ -814,7 +814,7 @@ fn a_clone_reported_first_waits_for_its_parent() {
     let c = clone(&mut world, branch, [4, 5, 6]);
     let truth = world.state.clone();
     for (nodes, tied) in [(1..=6, true), (4..=6, false)] {
-        install_state(&mut world, MetaState::from_drives(ClusterId(77), "c", "t", RESTORE_MS));
+        install_state(&mut world, MetaState::from_drives(ClusterId(77), "c", RESTORE_MS));
         for n in nodes.rev() {
             assert!(world.state.volume_named("c").is_none(), "inherited data would read as zeroes");
             rejoin(&mut world, n);
@@ -837,7 +837,7 @@ fn a_flatten_that_the_drives_recorded_is_not_undone() {
     let truth = world.state.clone();
     for from_drives in [false, true] {
         if from_drives {
-            install_state(&mut world, MetaState::from_drives(ClusterId(77), "c", "t", RESTORE_MS));
+            install_state(&mut world, MetaState::from_drives(ClusterId(77), "c", RESTORE_MS));
             (1..=3).for_each(|n| rejoin(&mut world, n));
         } else {
             restore_current(&mut world);

@@ -5,38 +5,13 @@ use super::*;
 /// An IP address that differs from the one on which the metads start.
 const NEW_IP: &str = "127.0.1.1";
 
-async fn wait_until(event: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let started = Instant::now();
-    while !condition().await {
-        assert!(started.elapsed() < Duration::from_secs(60), "timed out waiting for {event}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
 async fn info(metad: &TestMetad) -> v1::MetadInfo {
-    metad.client().await.metad(v1::MetadRequest {}).await.unwrap().into_inner()
+    metad.local().metad(v1::MetadRequest::default()).await.unwrap().into_inner()
 }
 
 /// Creates a cluster of three metads and returns them, the leader first.
 async fn group(dir: &Path) -> Vec<TestMetad> {
-    let all = vec![start(dir, 1).await, start(dir, 2).await, start(dir, 3).await];
-    init(all, None).await
-}
-
-/// Forms a cluster in which metad 1 is listed under `first_address`, if given. Returns the leader first.
-async fn init(mut all: Vec<TestMetad>, first_address: Option<String>) -> Vec<TestMetad> {
-    let mut members: Vec<MetadMember> = all.iter().map(TestMetad::member).collect();
-    members[0].address = first_address.unwrap_or_else(|| all[0].address.clone());
-    let init = v1::InitRequest { name: "t".into(), members, request_id: vec![9; 16] };
-    wait_until("the cluster", async || {
-        for metad in &all {
-            if metad.client().await.init(init.clone()).await.is_ok() {
-                return true;
-            }
-        }
-        false
-    })
-    .await;
+    let mut all = Vec::from(<[TestMetad; 3]>::from(start_three(dir).await));
     add_node(&Vec::from_iter(&all), "a").await;
     for metad in &all {
         wait_until("the log", async || !info(metad).await.cluster.is_empty()).await;
@@ -56,7 +31,7 @@ async fn set_addresses(all: &[TestMetad], moved: &[TestMetad]) {
     let request = v1::SetMetadAddressesRequest { members: moved.iter().map(TestMetad::member).collect() };
     let mut turns = all.iter().cycle();
     wait_until("the change", async || {
-        turns.next().unwrap().client().await.set_metad_addresses(request.clone()).await.is_ok()
+        turns.next().unwrap().client().set_metad_addresses(request.clone()).await.is_ok()
     })
     .await;
     for metad in all {
@@ -92,7 +67,7 @@ async fn a_follower_at_a_new_address_starts_no_election_until_its_address_is_set
     all.extend([start(dir.path(), leader_id).await, moved]);
     let wrong =
         v1::SetMetadAddressesRequest { members: vec![MetadMember { id: all[0].id, ..all[2].member() }] };
-    assert_eq!(code(all[0].client().await.set_metad_addresses(wrong).await), 1904);
+    assert_eq!(code(all[0].client().set_metad_addresses(wrong).await), 1904);
     set_addresses(&all, &all[2..]).await;
     stop(all).await;
 }
@@ -104,7 +79,7 @@ async fn a_leader_that_restarts_at_a_new_address_does_not_lead() {
     let moved = restart_at_new_ip(dir.path(), all.remove(0)).await;
     wait_until("another leader", async || all.iter().any(TestMetad::is_leader)).await;
     add_node(&[&all[0], &all[1]], "b").await;
-    assert_eq!(code(moved.client().await.list_nodes(v1::ListNodesRequest {}).await), api::error::NOT_LEADER);
+    assert_eq!(code(moved.client().list_nodes(v1::ListNodesRequest {}).await), api::error::NOT_LEADER);
     all.push(moved);
     set_addresses(&all, &all[2..]).await;
     stop(all).await;
@@ -113,7 +88,7 @@ async fn a_leader_that_restarts_at_a_new_address_does_not_lead() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_leader_gives_way_when_it_no_longer_accepts_connections() {
     let dir = tempfile::tempdir().unwrap();
-    let all = vec![start(dir.path(), 1).await, start(dir.path(), 2).await, start(dir.path(), 3).await];
+    let all = group(dir.path()).await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (address, target) = (listener.local_addr().unwrap().to_string(), all[0].address.clone());
     let proxy = tokio::spawn(async move {
@@ -122,10 +97,10 @@ async fn a_running_leader_gives_way_when_it_no_longer_accepts_connections() {
             tokio::spawn(async move { tokio::io::copy_bidirectional(&mut from, &mut to).await });
         }
     });
-    // The metad that forms the group is its first leader.
-    let all = init(all, Some(address)).await;
+    let members = vec![MetadMember { address, ..all[0].member() }];
+    all[0].client().set_metad_addresses(v1::SetMetadAddressesRequest { members }).await.unwrap();
     proxy.abort();
-    wait_until("another leader", async || all.iter().any(|metad| metad.id != 1 && metad.is_leader())).await;
+    wait_until("another leader", async || all[1..].iter().any(TestMetad::is_leader)).await;
     stop(all).await;
 }
 

@@ -52,16 +52,10 @@ impl Metad {
     /// Creates a leader that knows the nodes `1..=nodes`, but none of their drives.
     pub fn new(now: Time, nodes: u32) -> Metad {
         let mut metad = Metad { now, ..Metad::default() };
-        metad.apply(Op::ClusterInit { cluster: CLUSTER, name: "test".into(), token: "token".into() });
+        metad.apply(Op::ClusterInit { cluster: CLUSTER, name: "test".into() });
         for node in 1..=nodes {
             let (name, address) = (format!("n{node}"), format!("n{node}:1"));
-            metad.apply(Op::NodeAdd {
-                name,
-                zone: String::new(),
-                address,
-                identity: node.into(),
-                token: None,
-            });
+            metad.apply(Op::NodeAdd { name, zone: String::new(), address, identity: node.into() });
         }
         metad.set_leader(true);
         metad
@@ -136,7 +130,13 @@ impl Metad {
     /// Commits a command, and panics if it is refused.
     #[track_caller]
     pub fn apply(&mut self, op: Op) {
-        let command = Command { at_ms: self.wall_ms(), uptime_ms: self.state.uptime_ms(), request: None, op };
+        let command = Command {
+            at_ms: self.wall_ms(),
+            uptime_ms: self.state.uptime_ms(),
+            request: None,
+            caller: None,
+            op,
+        };
         let (_, response) = self.commit(&command);
         assert!(
             !matches!(response, Response::Admin(Err(_)) | Response::Internal(false)),

@@ -2,9 +2,10 @@
 //!
 //! See `docs/internals/consistency.md#metadata-loss`.
 
+use crate::operations::certificates::give_token;
 use crate::write_and_detach;
 use anyhow::{Context, Result, ensure};
-use e2e::{Cluster, Host, Json, eventually};
+use e2e::{Cluster, Host, Json, Run, eventually};
 use std::os::unix::fs::PermissionsExt;
 
 const METADS: &str = "m1 m2 m3";
@@ -37,6 +38,7 @@ pub fn wipe(cluster: &Cluster, metads: &str) -> Result<()> {
     for metad in metads.split(' ') {
         let state = cluster.dir().join(metad).join("state");
         std::fs::remove_file(state.join("metad.redb"))?;
+        std::fs::remove_file(state.join("credential.pem"))?;
         std::fs::remove_dir_all(state.join("snapshots"))?;
     }
     Ok(())
@@ -51,8 +53,22 @@ fn replace_all_metads(cluster: &Cluster, daemons: &str, recovery: &str) -> Resul
     cluster.kill(daemons)?;
     wipe(cluster, METADS)?;
     cluster.start(METADS)?;
-    let (second, third) = (address(cluster, "m2")?, address(cluster, "m3")?);
-    cluster.ctl(&format!("{recovery} --metad 2={second} --metad 3={third} --yes")).map(drop)
+    cluster.ctl(&format!("{recovery} --yes"))?;
+    join_metad(cluster, 2)?;
+    join_metad(cluster, 3)
+}
+
+/// Enrolls an empty metad and makes it a voter.
+pub fn join_metad(cluster: &Cluster, id: u32) -> Result<()> {
+    let (token, socket) = (cluster.ctl("cluster token")?, cluster.dir().join(format!("m{id}/admin.sock")));
+    let mut join = cluster.host().command("blockctl");
+    join.arg("--endpoint").arg(socket).words(&format!("cluster join {token} --node-name m{id}")).run()?;
+    cluster.ctl(&format!("cluster promote {id}")).map(drop)
+}
+
+/// Lets the nodes obtain certificates from a new authority.
+pub fn enroll_nodes(cluster: &Cluster) -> Result<()> {
+    cluster.nodes().iter().try_for_each(|node| give_token(cluster, node))
 }
 
 /// Returns the snapshots of a volume that were found on the drives, oldest first. Their names are lost, so
@@ -75,7 +91,7 @@ fn restore_from_backup(cluster: Cluster, commands: u64) -> Result<()> {
     cluster.ctl("snapshot create changed@old")?;
     cluster.ctl("cluster backup metadata.backup")?;
     let mode = cluster.path("metadata.backup").metadata()?.permissions().mode();
-    assert_eq!(mode & 0o777, 0o600, "the backup contains the join token");
+    assert_eq!(mode & 0o777, 0o600, "the backup contains the authority's key");
 
     let busy_logs = age_backup(&cluster, commands)?;
     let mut guest = cluster.start_load("n1", "changed", "changed.log", "--span 16MiB")?;
@@ -144,8 +160,7 @@ fn replace_one_metad(cluster: &Cluster) -> Result<()> {
     wipe(cluster, "m3")?;
     cluster.ctl("cluster leave --id 3 --yes")?;
     cluster.start("m3")?;
-    let token = cluster.ctl("cluster token")?;
-    cluster.ctl(&format!("cluster join {token} --id 3 --address {}", address(cluster, "m3")?))?;
+    join_metad(cluster, 3)?;
     let status = cluster.json("cluster status")?;
     let voters = status.list("metad/members")?.iter().filter(|member| member["voter"] == true);
     assert_eq!(voters.count(), 3, "{status}");
@@ -171,6 +186,7 @@ fn recover_from_drives(host: &Host) -> Result<()> {
     let mut guest = cluster.start_load("n1", "attached", "attached.log", "--span 16MiB")?;
     guest.wait_for_writes(2000)?;
     replace_all_metads(&cluster, METADS, &recovery)?;
+    enroll_nodes(&cluster)?;
     wait_for_recovered_volumes(&cluster)?;
     guest.wait_for_writes(2000)?;
     guest.stop()?;
@@ -178,6 +194,7 @@ fn recover_from_drives(host: &Host) -> Result<()> {
 
     // Running nodes still had state in memory. This time only the drives are left.
     replace_all_metads(&cluster, "all", &format!("{recovery} --offline"))?;
+    enroll_nodes(&cluster)?;
     cluster.start("all")?;
     wait_for_recovered_volumes(&cluster)?;
     check_recovered_volumes(&cluster).context("after the restart of all nodes")?;

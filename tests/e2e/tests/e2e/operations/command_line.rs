@@ -7,12 +7,10 @@ use serde_json::Value;
 
 /// Starts a blockd that joins as `name` with the token, as on a real host, and gives it a drive.
 fn join(cluster: &Cluster, name: &str) -> Result<Process> {
-    let (dir, token) = (cluster.dir().join(name), cluster.ctl("cluster token")?);
-    std::fs::create_dir(&dir)?;
+    let dir = cluster.dir().join(name);
+    super::certificates::give_token(cluster, name)?;
     let config = format!(
-        "name = '{name}'\ntoken = '{}'\nstate_dir = 'state'\nnbd_socket = 'nbd.sock'\n\
-         admin_socket = 'admin.sock'\nmetad_file = '../metad.addrs'\n",
-        token.trim()
+        "name = '{name}'\nstate_dir = 'state'\nnbd_socket = 'nbd.sock'\nadmin_socket = 'admin.sock'\n"
     );
     std::fs::write(dir.join("blockd.toml"), config)?;
     let mut shell = cluster.program("sh");
@@ -96,7 +94,10 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
     let add = |path: &std::path::Path| format!("drive add {} --node n1", path.display());
     let refused = [
         "cluster init",
-        "cluster join wrong --id 4 --address 127.0.0.1:1",
+        "cluster join wrong",
+        "cluster promote 9",
+        "user create a/b --output user",
+        "user delete nope",
         "cluster leave --id 9",
         "cluster config set down_out=1s",
         "cluster backup stream",
@@ -159,6 +160,9 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
         "cluster leave --id 3",
         "cluster config set down_out=20s",
         "cluster balance",
+        "cluster token",
+        "cluster rotate-ca",
+        "user create ann --output new",
         "cluster backup new",
         "node add extra",
         "node drain n1",

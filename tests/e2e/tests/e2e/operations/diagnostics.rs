@@ -67,20 +67,12 @@ fn dead_or_hung_metad_follower_is_reported() -> Result<()> {
     cluster.destroy()
 }
 
-/// With `--endpoint`, blockctl has no access to any node's admin socket.
+/// With `--config`, blockctl has no access to any node's admin socket.
 #[test]
 fn verify_works_from_any_machine_with_or_without_a_session() -> Result<()> {
     let cluster = cluster_with_volume(&Host::shared()?)?;
-    let status = cluster.json("dev status")?;
-    let metads: Vec<&str> = status.list("processes")?.iter().filter_map(|p| p["address"].as_str()).collect();
-    let verify = || {
-        cluster
-            .host()
-            .command("blockctl")
-            .args(["--endpoint", &metads.join(",")])
-            .words("volume verify v")
-            .run()
-    };
+    cluster.ctl("user create ann --output ann")?;
+    let verify = || super::certificates::as_user(&cluster, "ann", "volume verify v").run();
 
     cluster.wait("v", "detached")?;
     verify()?;

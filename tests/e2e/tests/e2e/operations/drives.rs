@@ -178,9 +178,9 @@ fn reinstalled_host_takes_back_its_name_and_its_drive() -> Result<()> {
     cluster.kill("n3")?;
     let (state, old_state) = (cluster.dir().join("n3/state"), cluster.path("old-state"));
     cluster.program("mv").arg(&state).arg(&old_state).run()?;
-    // The new configuration has only the name and the token.
-    let token = cluster.ctl("cluster token")?;
-    cluster.edit_config("n3", "node_id = 3", &format!("token = {:?}", token.trim()))?;
+    // The new host has only the name and a token.
+    super::certificates::give_token(&cluster, "n3")?;
+    cluster.edit_config("n3", "node_id = 3", "")?;
     cluster.edit_config("n3", "cluster =", "# cluster =")?;
     cluster.edit_config("n3", "drives =", "# drives =")?;
     qemu::io(&cluster.uri("n1", "v"), &["write -P 2 8M 1M", "flush"])?;

@@ -1,6 +1,7 @@
 //! Administration of the cluster itself: nodes, drives, status and errors.
 
 mod addresses;
+pub mod certificates;
 mod command_line;
 mod dev_cluster;
 mod diagnostics;

@@ -1,6 +1,6 @@
 //! The sizes and names that hypervisors use, renaming, and the recovery of all three from the drives.
 
-use crate::faults::metadata_loss::{address, wipe};
+use crate::faults::metadata_loss::{enroll_nodes, wipe};
 use anyhow::{Result, ensure};
 use e2e::prerequisites::available;
 use e2e::{Cluster, Host, Json, Run, eventually, qemu};
@@ -115,11 +115,11 @@ fn renamed_resized_and_deleted_volumes_are_recovered_as_they_were() -> Result<()
     cluster.kill("m1 m2 m3")?;
     wipe(&cluster, "m1 m2 m3")?;
     cluster.start("m1 m2 m3")?;
-    let recovery =
-        format!("cluster recover-from-drives --yes --metad 2={} --cluster", address(&cluster, "m2")?);
+    let recovery = "cluster recover-from-drives --yes --cluster";
     eventually(60, || cluster.ctl(&format!("--dry-run {recovery} {id}")))?;
     cluster.refused(&format!("{recovery} {}", "1".repeat(32)), "E1784")?.mentions(&[&id])?;
     cluster.ctl(&format!("{recovery} {id}"))?;
+    enroll_nodes(&cluster)?;
     eventually(60, || {
         let volumes = cluster.volumes()?;
         ensure!(volumes == ["clone", "shrunk", "web", &long], "{volumes:?}");

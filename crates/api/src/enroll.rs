@@ -1,0 +1,97 @@
+//! The daemon's side of `EnrollmentService`, which blockd and metad share.
+
+use crate::tls::{Security, channel};
+use crate::v1::enrollment_service_client::EnrollmentServiceClient;
+use crate::v1::{Certificates, EnrollRequest, ErrorDetail, MetadMember};
+use crate::{dry_run, error};
+use pki::{Certificate, Credential, Key, Token};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+use tonic::{Code, Status};
+
+/// The interval between a daemon's `Renew` calls.
+pub const RENEW_INTERVAL: Duration = Duration::from_secs(2);
+/// The file in a daemon's state directory that holds its key and certificates.
+pub const CREDENTIAL_FILE: &str = "credential.pem";
+/// The file that holds the key until it has a certificate. A retry must present the same key.
+pub const KEY_FILE: &str = "key.pem";
+/// The error code with which [`enroll`] reports that it reached no leader.
+pub const UNREACHABLE: u32 = 2103;
+
+/// How long [`enroll`] looks for a leader, and how long one attempt may take.
+const TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Certificates {
+    /// Returns the public parts of `credential`.
+    #[must_use]
+    pub fn of(credential: &Credential) -> Certificates {
+        let authorities = credential.authorities().iter().map(|c| c.der().to_vec()).collect();
+        Certificates { certificate: credential.certificate().der().to_vec(), authorities }
+    }
+
+    /// Combines the certificates with their key.
+    ///
+    /// # Errors
+    /// Fails if a certificate is invalid or is for another key.
+    pub fn with_key(&self, key: Key) -> Result<Credential, pki::Error> {
+        let authorities = self.authorities.iter().map(|der| Certificate::from_der(der));
+        Credential::new(
+            key,
+            Certificate::from_der(&self.certificate)?,
+            authorities.collect::<Result<_, _>>()?,
+        )
+    }
+}
+
+/// Exchanges `token` for a credential with `key`, and also returns the members of the Raft group. The secret
+/// and the public key in `request` are filled in. `run` marks a dry run.
+///
+/// # Errors
+/// Returns the leader's refusal, or [`UNREACHABLE`] if no leader has responded after about five seconds.
+pub async fn enroll(
+    token: &Token,
+    key: &Key,
+    request: EnrollRequest,
+    run: Option<u128>,
+) -> Result<(Credential, Vec<MetadMember>), Status> {
+    let request = EnrollRequest { secret: token.secret.0.to_vec(), public_key: key.public_key(), ..request };
+    let (start, mut failures, mut leader) = (Instant::now(), BTreeMap::new(), None);
+    let mut listed = token.metads.iter().cycle();
+    while start.elapsed() < TIMEOUT
+        && let Some(address) = leader.take().or_else(|| listed.next().cloned())
+    {
+        let channel = channel(&address, Security::Joining(token.authority), TIMEOUT);
+        let mut client = EnrollmentServiceClient::new(channel.map_err(|e| Status::from_error(e.into()))?);
+        let call = tokio::time::timeout(TIMEOUT, client.enroll(dry_run::request(request.clone(), run)));
+        let status = match call.await.unwrap_or_else(|_| Err(Status::unavailable("no response"))) {
+            Ok(response) => {
+                let response = response.into_inner();
+                let credential = response.certificates.unwrap_or_default().with_key(key.clone());
+                return Ok((credential.map_err(|e| Status::internal(e.to_string()))?, response.members));
+            }
+            Err(status) => status,
+        };
+        match error::detail(&status) {
+            Some(detail) if detail.code == error::NOT_LEADER => {
+                leader = detail.leader.filter(|leader| !leader.is_empty());
+            }
+            // An unknown outcome is resolved by the retry.
+            Some(_) if status.code() != Code::Unknown => return Err(status),
+            None if matches!(status.code(), Code::Aborted | Code::InvalidArgument) => return Err(status),
+            _ => {}
+        }
+        failures.insert(address, error::root_cause(&status));
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+    let failures: Vec<_> = failures.iter().map(|(address, cause)| format!("{address}: {cause}")).collect();
+    let detail = ErrorDetail {
+        code: UNREACHABLE,
+        message: "cannot reach the cluster that the join token names".into(),
+        cause: failures.join("; "),
+        fix: "check that its metads are running, and that no firewall blocks their port".into(),
+        leader: None,
+        exit_code: proto::exit::UNREACHABLE.into(),
+    };
+    Err(error::status(Code::Unavailable, &detail))
+}

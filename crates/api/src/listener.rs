@@ -1,0 +1,163 @@
+//! TCP listeners on which unauthenticated clients can use only a bounded amount of time, memory and files.
+//!
+//! A new connection is *on probation*: it is closed after [`DEADLINE`], or when it has sent [`BYTES_MAX`]. If
+//! more than [`CONNECTIONS_MAX`] are on probation, the address that has the most loses its oldest one. Idle
+//! connections therefore cannot lock a real client out. The server ends the probation once it knows the client.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::server::Connected;
+
+/// The lifetime of a connection on probation.
+pub const DEADLINE: Duration = Duration::from_secs(10);
+/// The number of connections on probation that one listener keeps.
+pub const CONNECTIONS_MAX: usize = 256;
+/// The number of bytes that a client may send on probation.
+pub const BYTES_MAX: usize = 64 << 10;
+/// The pause after `accept` has failed. At the limit of open files, it would fail again at once.
+pub const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// The connections on probation, oldest first. Dropping a sender closes its connection.
+type Pool = Arc<Mutex<BTreeMap<u64, (IpAddr, oneshot::Sender<()>)>>>;
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Accepts connections and puts them on probation.
+pub struct Listener {
+    tcp: TcpListener,
+    pool: Pool,
+    accepted: u64,
+}
+
+impl Listener {
+    /// Wraps a bound listener.
+    #[must_use]
+    pub fn new(tcp: TcpListener) -> Listener {
+        Listener { tcp, pool: Pool::default(), accepted: 0 }
+    }
+
+    /// Waits for the next connection. It is safe to cancel.
+    pub async fn accept(&mut self) -> Connection {
+        // Let evicted connections close before more are opened.
+        tokio::task::yield_now().await;
+        let (tcp, peer) = loop {
+            match self.tcp.accept().await {
+                Ok(accepted) => break accepted,
+                Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
+                Err(_) => tokio::time::sleep(ACCEPT_BACKOFF).await,
+            }
+        };
+        // Without this option, the kernel delays the last packet of a response by 40 ms.
+        let _ = tcp.set_nodelay(true);
+        let (evict, evicted) = oneshot::channel();
+        self.accepted += 1;
+        let mut pool = locked(&self.pool);
+        pool.insert(self.accepted, (peer.ip(), evict));
+        if pool.len() > CONNECTIONS_MAX {
+            // The count and the oldest connection of each address.
+            let mut by_address: HashMap<IpAddr, (usize, u64)> = HashMap::new();
+            pool.iter().for_each(|(number, (ip, _))| by_address.entry(*ip).or_insert((0, *number)).0 += 1);
+            let busiest = by_address.into_values().max_by_key(|(count, oldest)| (*count, u64::MAX - oldest));
+            pool.remove(&busiest.map_or(0, |(_, oldest)| oldest));
+        }
+        let end = tokio::time::timeout(DEADLINE, evicted);
+        let end = Some(Box::pin(async move { drop(end.await) }) as _);
+        let probation = Probation { pool: self.pool.clone(), number: self.accepted, end, received: 0 };
+        Connection { tcp, probation: Some(probation) }
+    }
+}
+
+/// Returns the connections of a server that authenticates nobody, for tonic's `serve_with_incoming`.
+///
+/// # Panics
+/// Panics outside a Tokio runtime.
+#[must_use]
+pub fn bounded(tcp: TcpListener) -> ReceiverStream<io::Result<Connection>> {
+    let (sender, receiver) = mpsc::channel(1);
+    let mut listener = Listener::new(tcp);
+    tokio::spawn(async move { while sender.send(Ok(listener.accept().await)).await.is_ok() {} });
+    ReceiverStream::new(receiver)
+}
+
+struct Probation {
+    pool: Pool,
+    number: u64,
+    /// Completes at the deadline or on eviction, and is `None` afterwards.
+    end: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    received: usize,
+}
+
+impl Drop for Probation {
+    fn drop(&mut self) {
+        locked(&self.pool).remove(&self.number);
+    }
+}
+
+/// An accepted connection. Its reads and writes fail once it has violated its probation.
+pub struct Connection {
+    tcp: TcpStream,
+    probation: Option<Probation>,
+}
+
+impl Connection {
+    /// Lifts the limits, because the client is authenticated.
+    pub fn end_probation(&mut self) {
+        self.probation = None;
+    }
+
+    fn check(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut TcpStream>> {
+        if let Some(probation) = &mut self.probation {
+            probation.end.take_if(|end| end.as_mut().poll(cx).is_ready());
+            if probation.end.is_none() || probation.received > BYTES_MAX {
+                return Err(io::ErrorKind::ConnectionAborted.into());
+            }
+        }
+        Ok(Pin::new(&mut self.tcp))
+    }
+}
+
+impl Connected for Connection {
+    type ConnectInfo = ();
+
+    fn connect_info(&self) {}
+}
+
+impl AsyncRead for Connection {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        ready!(self.check(cx)?.poll_read(cx, buf))?;
+        if let Some(probation) = &mut self.probation {
+            probation.received += buf.filled().len() - before;
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.check(cx)?.poll_write(cx, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tcp).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tcp).poll_shutdown(cx)
+    }
+}

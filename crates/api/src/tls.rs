@@ -1,0 +1,92 @@
+//! Connections to metad over TLS.
+
+use hyper_util::rt::TokioIo;
+use pki::rustls::ClientConfig;
+use pki::{Fingerprint, Subject, Tls};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::AsyncBufReadExt;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tonic::transport::{Channel, Endpoint, Uri};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How a client authenticates itself, and which servers it accepts.
+#[derive(Clone, Debug)]
+pub enum Security {
+    /// Presents the current credential, and accepts any metad of its cluster.
+    AnyMetad(Tls),
+    /// Presents the current credential, and accepts only the metad with this id.
+    Metad(Tls, u64),
+    /// Presents no certificate, and accepts any metad of the authority with this fingerprint.
+    Joining(Fingerprint),
+}
+
+impl Security {
+    fn config(&self) -> Arc<ClientConfig> {
+        match self {
+            Security::AnyMetad(tls) | Security::Metad(tls, _) => tls.client(),
+            Security::Joining(authority) => pki::pinned_client(*authority),
+        }
+    }
+
+    fn accepts(&self, server: &Subject) -> bool {
+        match self {
+            Security::Metad(_, id) => *server == Subject::Metad(*id),
+            Security::AnyMetad(_) | Security::Joining(_) => matches!(server, Subject::Metad(_)),
+        }
+    }
+}
+
+/// Creates a channel to the metad at `address` (`host:port`) that connects on first use. A connection fails if
+/// it is idle for `keepalive`, and a ping then gets no response for as long.
+///
+/// # Errors
+/// Fails if the address is malformed.
+pub fn channel(
+    address: &str,
+    security: Security,
+    keepalive: Duration,
+) -> Result<Channel, tonic::transport::Error> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))?
+        .http2_keep_alive_interval(keepalive)
+        .keep_alive_timeout(keepalive)
+        .keep_alive_while_idle(true);
+    let address = address.to_owned();
+    Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
+        let (address, security) = (address.clone(), security.clone());
+        async move { connect(&address, &security).await.map(TokioIo::new) }
+    })))
+}
+
+/// Connects to a metad and completes the handshake.
+///
+/// # Errors
+/// Fails if the server is unreachable, is not a metad that `security` accepts, or rejects the certificate.
+pub async fn connect(address: &str, security: &Security) -> io::Result<TlsStream<TcpStream>> {
+    let timed_out = |text| move |_| io::Error::new(io::ErrorKind::TimedOut, text);
+    let tcp = timeout(CONNECT_TIMEOUT, TcpStream::connect(address));
+    let tcp = tcp.await.map_err(timed_out("the connection timed out"))??;
+    tcp.set_nodelay(true)?;
+    let handshake = async {
+        let mut stream = TlsConnector::from(security.config()).connect(pki::server_name(), tcp).await?;
+        let server = pki::peer(stream.get_ref().1).and_then(|c| Some(c.identity()?.subject.clone()));
+        if !server.as_ref().is_some_and(|server| security.accepts(server)) {
+            let server = server.map_or("unknown".into(), |server| server.to_string());
+            return Err(io::Error::other(format!("the server is {server}, not the expected metad")));
+        }
+        // In TLS 1.3 a client learns only from the server's first message whether its certificate was accepted.
+        // Waiting for it keeps a rejection from looking like a request with an unknown outcome.
+        if stream.fill_buf().await?.is_empty() {
+            return Err(io::Error::other("the server closed the connection"));
+        }
+        Ok(stream)
+    };
+    let result = timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(timed_out("no response"))?;
+    result.map_err(|error| io::Error::new(error.kind(), format!("TLS handshake failed: {error}")))
+}

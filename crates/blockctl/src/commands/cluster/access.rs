@@ -1,0 +1,133 @@
+//! `blockctl cluster token`, `metads`, `promote` and `rotate-ca`.
+
+use crate::change::Change;
+use crate::context::Context;
+use crate::error::{CliError, Result, exit};
+use crate::output::{Output, list, table};
+use crate::values;
+use api::v1::{self, RotationStep};
+use client::control::Rpc;
+use serde_json::{Value, json};
+use std::time::{Duration, Instant};
+
+/// The time that a new voter may take to receive the cluster's state.
+const PROMOTE_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Create a token with which one host can join the cluster.
+///
+/// The token works once. Until then, keep it as secret as a root password: unless it is `--node-only`, the host
+/// that uses it can administer the cluster.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("cluster token", "cluster token --node-only --ttl 10m"))]
+pub struct Token {
+    /// Time after which the token expires.
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = values::duration)]
+    ttl: Duration,
+    /// Admit only blockd. The host can then store and attach volumes, but not administer the cluster.
+    #[arg(long)]
+    node_only: bool,
+}
+
+impl Token {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let change = context.change("create a join token")?;
+        let request = v1::TokenRequest { ttl_ms: values::millis(self.ttl).max(1), node_only: self.node_only };
+        let Some(v1::TokenResponse { token, expires_ms }) = change.send(request, Rpc::token).await? else {
+            return Ok(change.preview());
+        };
+        let json = json!({"token": token, "expires_ms": expires_ms, "node_only": self.node_only});
+        Ok(Output::new("cluster.token/1", json, token))
+    }
+}
+
+pub async fn metads(context: &Context) -> Result<Output> {
+    let metads = context.control()?.call(v1::ListMetadsRequest {}, Rpc::list_metads).await?.metads;
+    let to_json =
+        |m: &v1::EnrolledMetad| json!({"id": m.id, "name": m.name, "address": m.address, "voter": m.voter});
+    let json = json!({"metads": Value::from_iter(metads.iter().map(to_json))});
+    let row = |m: v1::EnrolledMetad| {
+        [m.id.to_string(), m.name, m.address, if m.voter { "voter" } else { "standby" }.into()]
+    };
+    Ok(Output::new(
+        "cluster.metads/1",
+        json,
+        table(&["ID", "HOST", "ADDRESS", "ROLE"], metads.into_iter().map(row)),
+    ))
+}
+
+pub async fn promote(context: &Context, id: u64) -> Result<Output> {
+    let change = context.change(&format!("make metad {id} a voter"))?.with_timeout(PROMOTE_TIMEOUT);
+    change.send(v1::AddMetadRequest { id, address: String::new() }, Rpc::add_metad).await?;
+    Ok(change.report(Output::message("cluster.promote/1", format!("Metad {id} is a voter"))))
+}
+
+/// Replace the cluster's certificate authority.
+///
+/// The daemons get new certificates without interrupting I/O. The certificates of all users stop working, except
+/// those that were created after `--prepare`. If the command is interrupted, run it again.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("cluster rotate-ca --prepare", "cluster rotate-ca"))]
+pub struct RotateCa {
+    /// Only add the new authority, so that users can get new certificates before the old ones stop working.
+    #[arg(long)]
+    prepare: bool,
+    /// Continue without daemons that are down. Each will need `cluster join` with a new token.
+    #[arg(long)]
+    force: bool,
+    /// Time to wait for the daemons at each of the three steps.
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = values::duration)]
+    timeout: Duration,
+}
+
+impl RotateCa {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let change = match self.prepare {
+            true => context.change("add a new certificate authority")?,
+            false => context.destructive_change(
+                "replace the certificate authority, which invalidates the users' certificates",
+                "rotate",
+            )?,
+        };
+        let steps = [RotationStep::Trust, RotationStep::Sign, RotationStep::Retire];
+        let mut state = v1::RotateCaResponse::default();
+        for step in &steps[..if self.prepare { 1 } else { steps.len() }] {
+            let Some(reached) = self.take(&change, *step).await? else { return Ok(change.preview()) };
+            state = reached;
+            // After the last step, running the command again would start another rotation.
+            if !state.behind.is_empty() && !self.force && *step != RotationStep::Retire {
+                return Err(CliError::new(2106, exit::STATE, "the rotation is waiting for some daemons")
+                    .cause(format!(
+                        "no confirmation from {}; the cluster works as before",
+                        list(&state.behind)
+                    ))
+                    .fix("start or remove them and run the command again, or add --force"));
+            }
+        }
+        let v1::RotateCaResponse { behind, fingerprint } = state;
+        let mut text = match self.prepare {
+            true => format!(
+                "Added certificate authority {fingerprint}\nNext, run `user create --replace` for each user, and then `cluster rotate-ca`"
+            ),
+            false => format!("Replaced the certificate authority with {fingerprint}"),
+        };
+        if !behind.is_empty() {
+            text += &format!("\nNo confirmation from {}. See: blockctl explain E2106", list(&behind));
+        }
+        let json = json!({"fingerprint": fingerprint, "finished": !self.prepare, "behind": behind});
+        Ok(Output::new("cluster.rotate-ca/1", json, text))
+    }
+
+    /// Takes a step, and waits until all daemons have followed or the timeout has passed.
+    async fn take(&self, change: &Change, step: RotationStep) -> Result<Option<v1::RotateCaResponse>> {
+        let deadline = Instant::now() + self.timeout;
+        let mut request = v1::RotateCaRequest { step: step.into() };
+        loop {
+            match change.send(std::mem::take(&mut request), Rpc::rotate_ca).await? {
+                Some(state) if !state.behind.is_empty() && Instant::now() < deadline => {}
+                state => return Ok(state),
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! `blockctl user`: client certificates for administrators and NBD clients.
+
+use crate::context::Context;
+use crate::error::{CliError, Result, exit};
+use crate::output::{Output, table};
+use crate::values;
+use api::v1;
+use client::control::{Rpc, request_id};
+use client::discovery::{CONFIG_FILE, CREDENTIAL_FILES, Config};
+use proto::text::format_date;
+use serde_json::{Value, json};
+use std::io::Write;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+#[derive(clap::Subcommand, Debug)]
+#[command(infer_subcommands = true)]
+pub enum Command {
+    Create(Create),
+    /// List the users.
+    #[command(visible_alias = "ls", after_help = examples!("user list"))]
+    List,
+    /// Delete a user. The certificate stops working at once.
+    #[command(visible_alias = "rm", after_help = examples!("user delete ann"))]
+    Delete {
+        /// Name of the user.
+        name: String,
+    },
+}
+
+impl Command {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        match self {
+            Command::Create(args) => args.run(context).await,
+            Command::List => {
+                let users = context.control()?.call(v1::ListUsersRequest {}, Rpc::list_users).await?.users;
+                let to_json =
+                    |u: &v1::User| json!({"name": u.name, "role": u.role, "expires_ms": u.expires_ms});
+                let json = json!({"users": Value::from_iter(users.iter().map(to_json))});
+                let rows = users.into_iter().map(|user| [user.name, user.role, format_date(user.expires_ms)]);
+                Ok(Output::new("user.list/1", json, table(&["NAME", "ROLE", "EXPIRES"], rows)))
+            }
+            Command::Delete { name } => {
+                let change = context.destructive_change(&format!("delete user {name}"), &name)?;
+                let request = v1::DeleteUserRequest { name: name.clone(), request_id: request_id() };
+                change.send(request, Rpc::delete_user).await?;
+                Ok(change.report(Output::message("user.delete/1", format!("Deleted user {name}"))))
+            }
+        }
+    }
+}
+
+/// Create a user, and write its key and certificate to a directory.
+///
+/// The key is generated here and is not sent to the cluster. QEMU and libnbd can use the directory as it is. For
+/// an administrator, it also contains a configuration file for `blockctl --config`.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!(
+    "user create ann --output ann",
+    "user create backup --role nbd --output /etc/pki/blockd --ttl 365d",
+))]
+pub struct Create {
+    /// Name of the user.
+    name: String,
+    /// What the user may do: `admin` administers the cluster, and `nbd` only opens volumes that are granted to it
+    /// [default: admin, or with --replace the user's present role]
+    #[arg(long, value_parser = ["admin", "nbd"])]
+    role: Option<String>,
+    /// Directory for the files. It is created if necessary.
+    #[arg(long, value_name = "DIR")]
+    output: PathBuf,
+    /// Time after which the certificate expires.
+    #[arg(long, value_name = "DURATION", default_value = "1825d", value_parser = values::duration)]
+    ttl: Duration,
+    /// Replace the certificate of an existing user, and overwrite existing files. The old certificate stops working.
+    #[arg(long)]
+    replace: bool,
+}
+
+impl Create {
+    async fn run(self, context: &Context) -> Result<Output> {
+        let Create { name, role, output, ttl, replace } = self;
+        let io_error = |error| CliError::io(output.display(), &error);
+        let names = || CREDENTIAL_FILES.into_iter().chain([CONFIG_FILE]);
+        if let Some(path) = names().map(|file| output.join(file)).find(|path| !replace && path.exists()) {
+            return Err(CliError::new(1926, exit::CONFLICT, format!("{} already exists", path.display()))
+                .fix("choose another directory, or add --replace"));
+        }
+        let change = context.change(&format!("create user {name}"))?;
+        let users = change.control().call(v1::ListUsersRequest {}, Rpc::list_users).await?.users;
+        let present = users.into_iter().find(|user| user.name == name).map(|user| user.role);
+        let role = role.or(present).unwrap_or_else(|| "admin".into());
+        // Ask first, because this command may be about to replace the certificate that it uses.
+        let metads = change.control().call(v1::ListMetadsRequest {}, Rpc::list_metads).await?.metads;
+        if !context.dry_run {
+            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&output).map_err(io_error)?;
+            tempfile::tempfile_in(&output).map_err(io_error)?;
+        }
+        let invalid = |error| io_error(std::io::Error::other(error));
+        let key = pki::Key::generate().map_err(invalid)?;
+        let (public_key, ttl_ms, request_id) = (key.public_key(), values::millis(ttl), request_id());
+        let request = v1::CreateUserRequest {
+            name: name.clone(),
+            role: role.clone(),
+            public_key,
+            ttl_ms,
+            replace,
+            request_id,
+        };
+        let Some(certificates) = change.send(request, Rpc::create_user).await? else {
+            return Ok(change.preview());
+        };
+        let credential = certificates.with_key(key).map_err(invalid)?;
+
+        let authorities = credential.authorities().iter().map(pki::Certificate::pem).collect();
+        let mut texts = vec![credential.key().pem(), credential.certificate().pem(), authorities];
+        let mut text = format!("Created user {name} with role {role} in {}", output.display());
+        if role == "admin" {
+            let endpoints =
+                metads.into_iter().filter(|metad| metad.voter).map(|metad| metad.address).collect();
+            texts.push(Config { endpoints, certificates: ".".into() }.to_toml());
+            text += &format!(
+                "\nTo use it, run: blockctl --config {} cluster status",
+                output.join(CONFIG_FILE).display()
+            );
+        }
+        for (file, contents) in names().zip(&texts) {
+            let mode = if file == CREDENTIAL_FILES[0] { 0o600 } else { 0o644 };
+            replace_file(&output, file, contents, mode).map_err(io_error)?;
+        }
+        let files: Vec<_> = names().take(texts.len()).collect();
+        let json =
+            json!({"name": name, "role": role, "output": output.display().to_string(), "files": files});
+        Ok(Output::new("user.create/1", json, text))
+    }
+}
+
+fn replace_file(dir: &Path, name: &str, text: &str, mode: u32) -> std::io::Result<()> {
+    let mut file = tempfile::NamedTempFile::new_in(dir)?;
+    file.write_all(text.as_bytes())?;
+    file.as_file().set_permissions(PermissionsExt::from_mode(mode))?;
+    file.persist(dir.join(name))?.sync_all()
+}

@@ -1,0 +1,155 @@
+//! The events and refusals that concern access to the cluster, and their wording.
+
+use super::Role;
+use crate::api::refusal::AdminRefusal;
+use crate::state::settings::format_ms;
+use proto::exit;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// An event that concerns access. Variants are stored by position, so new ones go at the end.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the `Display` implementation describes each variant")]
+pub enum AccessEvent {
+    TokenCreated { ttl_ms: u64, node_only: bool },
+    NodeEnrolled { name: String },
+    MetadEnrolled { id: u64, name: String },
+    MetadPromoted { id: u64 },
+    MetadDemoted { id: u64 },
+    MetadMoved { id: u64, address: String },
+    MetadRemoved { id: u64, name: String },
+    UserCreated { name: String, role: Role, replaced: bool },
+    UserDeleted { name: String },
+    AuthorityAdded,
+    AuthoritySwitched,
+    AuthorityRetired,
+    Requested { action: String },
+}
+
+impl AccessEvent {
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            AccessEvent::TokenCreated { .. } => "TokenCreated",
+            AccessEvent::NodeEnrolled { .. } => "NodeEnrolled",
+            AccessEvent::MetadEnrolled { .. } => "MetadEnrolled",
+            AccessEvent::MetadPromoted { .. } => "MetadPromoted",
+            AccessEvent::MetadDemoted { .. } => "MetadDemoted",
+            AccessEvent::MetadMoved { .. } => "MetadMoved",
+            AccessEvent::MetadRemoved { .. } => "MetadRemoved",
+            AccessEvent::UserCreated { .. } => "UserCreated",
+            AccessEvent::UserDeleted { .. } => "UserDeleted",
+            AccessEvent::AuthorityAdded => "AuthorityAdded",
+            AccessEvent::AuthoritySwitched => "AuthoritySwitched",
+            AccessEvent::AuthorityRetired => "AuthorityRetired",
+            AccessEvent::Requested { .. } => "Requested",
+        }
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if *self == Role::Admin { "admin" } else { "nbd" })
+    }
+}
+
+impl fmt::Display for AccessEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            AccessEvent::TokenCreated { ttl_ms, node_only } => {
+                let kind = if *node_only { "node-only join token" } else { "join token" };
+                write!(f, "Created a {kind} that is valid for {}", format_ms(*ttl_ms))
+            }
+            AccessEvent::NodeEnrolled { name } => write!(f, "Enrolled node {name} with a join token"),
+            AccessEvent::MetadEnrolled { id, name } => {
+                write!(f, "Enrolled metad {id} on {name} with a join token")
+            }
+            AccessEvent::MetadPromoted { id } => write!(f, "Metad {id} is now a voter"),
+            AccessEvent::MetadDemoted { id } => write!(f, "Metad {id} is no longer a voter"),
+            AccessEvent::MetadMoved { id, address } => write!(f, "Metad {id} has moved to {address}"),
+            AccessEvent::MetadRemoved { id, name } => write!(f, "Removed metad {id} on {name}"),
+            AccessEvent::UserCreated { name, role, replaced: false } => {
+                write!(f, "Created user {name} with role {role}")
+            }
+            AccessEvent::UserCreated { name, role, replaced: true } => {
+                write!(f, "Replaced the certificate of user {name}, with role {role}")
+            }
+            AccessEvent::UserDeleted { name } => write!(f, "Deleted user {name}"),
+            AccessEvent::AuthorityAdded => f.write_str("Created a new certificate authority"),
+            AccessEvent::AuthoritySwitched => f.write_str("Switched to the new certificate authority"),
+            AccessEvent::AuthorityRetired => f.write_str("Retired the old certificate authority"),
+            AccessEvent::Requested { action } => write!(f, "Requested {action}"),
+        }
+    }
+}
+
+/// The reason why a change of access was refused. Variants are stored by position, so new ones go at the end.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
+pub enum AccessRefusal {
+    /// A metad has presented a node-only token.
+    NodeOnly,
+    /// This enrolled metad has the same ID, name or address as the applicant.
+    MetadExists { id: u64, name: String, address: String },
+    /// The applicant was enrolled before, but no longer is.
+    MetadWasRemoved,
+    /// No metad has this ID.
+    NoMetad { id: u64 },
+    /// A user has this name.
+    UserExists { name: String },
+    /// No user has this name.
+    NoUser { name: String },
+}
+
+impl From<AccessRefusal> for AdminRefusal {
+    fn from(refusal: AccessRefusal) -> AdminRefusal {
+        AdminRefusal::Access(refusal)
+    }
+}
+
+impl AccessRefusal {
+    /// Returns the error code and the exit code.
+    pub(crate) fn codes(&self) -> (u16, u8) {
+        match self {
+            AccessRefusal::NodeOnly => (1003, exit::PERMISSION),
+            AccessRefusal::MetadExists { .. } => (2104, exit::CONFLICT),
+            AccessRefusal::MetadWasRemoved => (2102, exit::PERMISSION),
+            AccessRefusal::NoMetad { .. } => (1905, exit::NOT_FOUND),
+            AccessRefusal::UserExists { .. } => (1008, exit::CONFLICT),
+            AccessRefusal::NoUser { .. } => (1007, exit::NOT_FOUND),
+        }
+    }
+
+    /// Returns the message, the cause and the remedy.
+    pub(crate) fn text(&self) -> (String, &'static str, String) {
+        match self {
+            AccessRefusal::NodeOnly => (
+                "The join token cannot enroll a metad".into(),
+                "it was created with --node-only",
+                "create another token: blockctl cluster token".into(),
+            ),
+            AccessRefusal::MetadExists { id, name, address } => (
+                format!("Metad {id} is already enrolled as {name} at {address}"),
+                "each metad needs its own ID, host name and address",
+                format!("if that metad is lost, remove it first: blockctl cluster leave --id {id}"),
+            ),
+            AccessRefusal::MetadWasRemoved => (
+                "This metad no longer belongs to the cluster".into(),
+                "it was removed, or the metadata was restored on another metad",
+                "stop metad, empty its state_dir, start it, and join again".into(),
+            ),
+            AccessRefusal::NoMetad { id } => (
+                format!("Metad {id} not found"),
+                "no metad is enrolled with this ID",
+                "blockctl cluster metads".into(),
+            ),
+            AccessRefusal::UserExists { name } => (
+                format!("User {name} already exists"),
+                "user names must be unique",
+                "to give the user a new certificate, add --replace".into(),
+            ),
+            AccessRefusal::NoUser { name } => {
+                (format!("User {name} not found"), "no user has this name", "blockctl user list".into())
+            }
+        }
+    }
+}

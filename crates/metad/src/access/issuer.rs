@@ -1,0 +1,283 @@
+//! The certificate authority: tokens, enrollment, renewal, users and rotation. It runs on the leader.
+
+use super::gate;
+use super::roster::{Roster, stored};
+use crate::driver::Driver;
+use crate::rpc::cluster::refused;
+use crate::rpc::convert::{parse_id, request_id};
+use crate::rpc::leadership::Leadership;
+use crate::rpc::node::shutting_down;
+use crate::rpc::{dry_run, internal};
+use api::v1::enrollment_service_server::EnrollmentService;
+use api::v1::{self, Certificates};
+use daemon::wall_ms;
+use meta::access::{AccessOp, Applicant, Enrolled, Role, RotationStep, User};
+use meta::{AdminRefusal, AdminRequest, AdminResponse};
+use pki::{Authority, Certificate, Secret, Subject, Token};
+use proto::{ClusterId, NodeId, ProcessNumber};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+use tonic::{Request, Response, Status};
+
+const TOKEN_TTL_DEFAULT_MS: u64 = 60 * 60_000;
+/// The longest validity of a token or of a user's certificate: 100 years.
+const TTL_MAX_MS: u64 = 36_500 * 24 * 60 * 60_000;
+/// The number of host names in a node's certificate.
+const HOSTS_MAX: usize = 32;
+
+/// The authorities that each daemon last reported.
+type Reports = BTreeMap<Subject, Vec<Vec<u8>>>;
+
+/// Issues certificates and changes who has access. Clones share their state.
+#[derive(Clone)]
+pub struct Issuer {
+    driver: Driver,
+    leadership: Leadership,
+    /// The validity of a daemon's certificate.
+    lifetime: Duration,
+    reports: Arc<Mutex<Reports>>,
+}
+
+impl Issuer {
+    pub fn new(driver: Driver, leadership: Leadership, lifetime: Duration) -> Issuer {
+        Issuer { driver, leadership, lifetime, reports: Arc::default() }
+    }
+
+    fn reports(&self) -> MutexGuard<'_, Reports> {
+        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Confirms leadership and returns the current roster.
+    pub async fn roster(&self) -> Result<Arc<Roster>, Status> {
+        self.leadership.confirm().await?;
+        Ok(self.driver.roster())
+    }
+
+    /// Commits a change. `id` is the request id and may be empty. A dry run ends here.
+    pub async fn apply(&self, id: &[u8], op: AccessOp) -> Result<AdminResponse, Status> {
+        self.leadership.confirm().await?;
+        let result =
+            self.driver.handle_admin_request(dry_run::current(), request_id(id)?, AdminRequest::Access(op));
+        match result.await.map_err(shutting_down)? {
+            Some(Ok(AdminResponse::DryRunPassed)) => Err(api::dry_run::passed()),
+            Some(response) => response.map_err(|refusal| refused(&refusal)),
+            None => Err(api::error::not_leader(None)),
+        }
+    }
+
+    fn voters(&self) -> Vec<v1::MetadMember> {
+        let stored = self.leadership.metrics().membership_config;
+        let voters: BTreeSet<u64> = stored.voter_ids().collect();
+        let nodes = stored.nodes().filter(|(id, _)| voters.contains(id));
+        nodes
+            .map(|(id, node)| v1::MetadMember {
+                id: *id,
+                address: node.addr.clone(),
+                voter: true,
+                matched: None,
+            })
+            .collect()
+    }
+
+    pub async fn list_metads(&self) -> Result<v1::Metads, Status> {
+        let (roster, voters) = (self.roster().await?, self.voters());
+        let metads = roster.access.metads().iter().map(|(&id, metad)| {
+            let voter = voters.iter().any(|voter| voter.id == id);
+            v1::EnrolledMetad { id, name: metad.name.clone(), address: metad.address.clone(), voter }
+        });
+        Ok(v1::Metads { metads: metads.collect() })
+    }
+
+    pub async fn create_token(&self, request: v1::TokenRequest) -> Result<v1::TokenResponse, Status> {
+        let ttl_ms = if request.ttl_ms == 0 { TOKEN_TTL_DEFAULT_MS } else { request.ttl_ms.min(TTL_MAX_MS) };
+        let (secret, node_only) = (Secret::generate(), request.node_only);
+        let expires_ms = wall_ms() + ttl_ms;
+        self.apply(&[], AccessOp::TokenCreate { hash: secret.hash().0, ttl_ms, node_only }).await?;
+        let authority = self.driver.roster().signing()?.certificate.fingerprint();
+        let metads = self.voters().into_iter().map(|voter| voter.address).collect();
+        Ok(v1::TokenResponse {
+            token: Token { metads, authority, secret, node_only }.to_string(),
+            expires_ms,
+        })
+    }
+
+    pub async fn create_user(&self, request: v1::CreateUserRequest) -> Result<Certificates, Status> {
+        let v1::CreateUserRequest { name, role, public_key, ttl_ms, replace, request_id } = request;
+        meta::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
+        let role = [Role::Admin, Role::Nbd].into_iter().find(|known| known.to_string() == role);
+        let role = role.ok_or_else(|| Status::invalid_argument("the role must be admin or nbd"))?;
+        let expires_ms = wall_ms() + ttl_ms.min(TTL_MAX_MS);
+        let expires = SystemTime::UNIX_EPOCH + Duration::from_millis(expires_ms);
+        let certificates =
+            self.roster().await?.issue(Subject::User(name.clone()), &public_key, &[], expires)?;
+        let user = User { role, key: pki::key_id(&public_key), expires_ms };
+        self.apply(&request_id, AccessOp::UserCreate { name, user, replace }).await?;
+        Ok(certificates)
+    }
+
+    pub async fn list_users(&self) -> Result<v1::Users, Status> {
+        let roster = self.roster().await?;
+        let users = roster.access.users().iter().map(|(name, user)| v1::User {
+            name: name.clone(),
+            role: user.role.to_string(),
+            expires_ms: user.expires_ms,
+        });
+        Ok(v1::Users { users: users.collect() })
+    }
+
+    pub async fn rotate(&self, step: v1::RotationStep) -> Result<v1::RotateCaResponse, Status> {
+        let cluster = self.roster().await?.cluster.ok_or_else(|| refused(&AdminRefusal::NoCluster))?;
+        let step = match step {
+            v1::RotationStep::Unspecified => None,
+            v1::RotationStep::Trust => {
+                Some(RotationStep::Trust(stored(&Authority::create(cluster).map_err(internal)?)))
+            }
+            v1::RotationStep::Sign => Some(RotationStep::Sign),
+            v1::RotationStep::Retire => Some(RotationStep::Retire),
+        };
+        if let Some(step) = step {
+            self.apply(&[], AccessOp::Rotate(step)).await?;
+        }
+        let roster = self.driver.roster();
+        // A daemon receives its certificate together with the list, which starts with the issuer.
+        let expected = roster.trusted(roster.signing()?);
+        let metads = roster
+            .access
+            .metads()
+            .iter()
+            .map(|(id, m)| (Subject::Metad(*id), format!("metad {id} on {}", m.name)));
+        let nodes = roster.nodes.iter().filter(|(_, (_, key))| *key != 0);
+        let daemons = metads.chain(nodes.map(|(id, (name, _))| (Subject::Node(*id), format!("node {name}"))));
+        let reports = self.reports();
+        let behind =
+            daemons.filter(|(daemon, _)| reports.get(daemon) != Some(&expected)).map(|(_, name)| name);
+        let fingerprint = roster.newest()?.certificate.fingerprint().to_string();
+        Ok(v1::RotateCaResponse { behind: behind.collect(), fingerprint })
+    }
+}
+
+/// Returns the valid host names and IP addresses among `hosts`, in the form in which a certificate yields them.
+fn normalize(hosts: &[String]) -> BTreeSet<String> {
+    let is_name = |host: &str| {
+        (1..=253).contains(&host.len())
+            && host.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_.".contains(&c))
+    };
+    let valid = hosts.iter().filter_map(|host| match host.parse::<IpAddr>() {
+        Ok(ip) => Some(ip.to_string()),
+        Err(_) => is_name(host).then(|| host.to_ascii_lowercase()),
+    });
+    valid.take(HOSTS_MAX).collect()
+}
+
+/// Returns whether a certificate should be replaced because of its age: after a third of its lifetime, or if a
+/// wrong clock has made it last far too long. While the clock is not `steady`, its age is unknown.
+fn is_due(expires: SystemTime, now: SystemTime, lifetime: Duration, steady: bool) -> bool {
+    let remaining = expires.duration_since(now).unwrap_or_default();
+    steady && !(lifetime * 2 / 3..=lifetime * 2).contains(&remaining)
+}
+
+fn applicant(request: &v1::EnrollRequest) -> Result<Applicant, Status> {
+    let v1::EnrollRequest { name, address, zone, .. } = request.clone();
+    if !daemon::config::is_endpoint(&address) {
+        return Err(Status::invalid_argument(format!("the address \"{address}\" is not host:port")));
+    }
+    let id = Some(request.id).filter(|id| *id != 0);
+    if request.metad {
+        return Ok(Applicant::Metad { id, name, address, returning: !request.cluster.is_empty() });
+    }
+    let id = id.map(u32::try_from).transpose().map_err(|_| Status::invalid_argument("invalid node id"))?;
+    Ok(Applicant::Node { id: id.map(NodeId), name, zone, address, process: ProcessNumber(request.process) })
+}
+
+#[tonic::async_trait]
+impl EnrollmentService for Issuer {
+    async fn enroll(
+        &self,
+        request: Request<v1::EnrollRequest>,
+    ) -> Result<Response<v1::EnrollResponse>, Status> {
+        let request = request.into_inner();
+        self.leadership.check()?;
+        let (token, key) =
+            (Secret(parse_id("secret", &request.secret)?).hash().0, pki::key_id(&request.public_key));
+        let roster = self.driver.roster();
+        // Anyone can get this far, and must not be able to cause Raft traffic. The command checks again.
+        if !roster.access.accepts_token(&token, key, wall_ms(), 0) {
+            return Err(refused(&AdminRefusal::BadToken));
+        }
+        if !request.cluster.is_empty() {
+            let theirs = ClusterId(u128::from_be_bytes(parse_id("cluster", &request.cluster)?));
+            if let Some(ours) = roster.cluster.filter(|ours| *ours != theirs) {
+                let message = format!("this host belongs to cluster {:032x}", theirs.0);
+                let cause = format!("the join token is for cluster {:032x}", ours.0);
+                let fix = "check the token, or the ID that was given to `cluster recover-from-drives`";
+                return Err(super::refuse(1108, proto::exit::PRECONDITION, [&message, &cause, fix]));
+            }
+        }
+        let hosts = Vec::from_iter(normalize(if request.metad { &[] } else { &request.hosts }));
+        let expires = SystemTime::now() + self.lifetime;
+        // A key that cannot be certified must not use the token up.
+        roster.issue(Subject::Metad(0), &request.public_key, &hosts, expires)?;
+        let subject =
+            match self.apply(&[], AccessOp::Enroll { token, key, applicant: applicant(&request)? }).await? {
+                AdminResponse::Enrolled(Enrolled::Node(id)) => Subject::Node(id),
+                AdminResponse::Enrolled(Enrolled::Metad(id)) => Subject::Metad(id),
+                other => return Err(internal(format!("unexpected response to an enrollment: {other:?}"))),
+            };
+        let certificates = self.driver.roster().issue(subject, &request.public_key, &hosts, expires)?;
+        Ok(Response::new(v1::EnrollResponse { certificates: Some(certificates), members: self.voters() }))
+    }
+
+    async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewResponse>, Status> {
+        let (request, peer) = (request.into_inner(), gate::peer()?);
+        self.leadership.check()?;
+        let roster = self.driver.roster();
+        let mut hosts = normalize(&request.hosts);
+        if let Subject::Metad(id) = peer.subject {
+            hosts.clear();
+            let moved = roster.access.metads().get(&id).is_some_and(|row| row.address != request.address);
+            if moved && daemon::config::is_endpoint(&request.address) {
+                self.apply(&[], AccessOp::MetadMove { id, address: request.address }).await?;
+            }
+        }
+        let current = request.current.unwrap_or_default();
+        self.reports().insert(peer.subject.clone(), current.authorities.clone());
+        let old = Certificate::from_der(&current.certificate)
+            .map_err(|e| Status::invalid_argument(e.to_string()))?;
+        let steady =
+            self.driver.read(|state| state.is_clock_steady(wall_ms())).await.map_err(shutting_down)?;
+        let (now, signing) = (SystemTime::now(), roster.signing()?);
+        let outdated = !old.names_issuer(&signing.certificate) || *old.hosts() != hosts;
+        let next = if outdated || is_due(old.expires(), now, self.lifetime, steady) {
+            // A clock that was set back must not shorten the validity.
+            let earliest = if steady { now } else { peer.certificate.expires() };
+            let expires = earliest.max(now + self.lifetime);
+            roster.issue(
+                peer.subject.clone(),
+                peer.certificate.public_key(),
+                &Vec::from_iter(hosts),
+                expires,
+            )?
+        } else {
+            Certificates { authorities: roster.trusted(signing), ..current.clone() }
+        };
+        let certificates = (next != current).then_some(next);
+        Ok(Response::new(v1::RenewResponse { certificates, members: self.voters() }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn age_causes_a_renewal_only_while_the_clock_is_steady() {
+        let (day, now) = (Duration::from_secs(86_400), SystemTime::now());
+        let due = |expires, steady| is_due(expires, now, 30 * day, steady);
+        assert!(!due(now + 30 * day, true) && !due(now + 21 * day, true));
+        for expires in [now + 19 * day, now - day, now + 400 * day] {
+            assert!(due(expires, true) && !due(expires, false));
+        }
+    }
+}

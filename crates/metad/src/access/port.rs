@@ -1,0 +1,95 @@
+//! metad's TCP port: TLS handshakes, and the separation of the cluster's members from everyone else.
+
+use super::gate::{Gate, Peer, PeerInfo};
+use api::listener::{Connection, Listener};
+use pki::Tls;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::server::Connected;
+
+/// The connections for one gRPC server.
+pub type Incoming = ReceiverStream<io::Result<Client>>;
+
+/// Accepts connections until a stream is dropped. The first stream yields the members of the cluster. The second
+/// yields all other clients, which stay on probation (see [`api::listener`]).
+pub fn accept(listener: TcpListener, tls: Tls, gate: Gate) -> (Incoming, Incoming) {
+    let ((members, of_members), (others, of_others)) = (mpsc::channel(1), mpsc::channel(1));
+    let mut listener = Listener::new(listener);
+    tokio::spawn(async move {
+        loop {
+            let connection = tokio::select! {
+                connection = listener.accept() => connection,
+                () = members.closed() => return,
+            };
+            let handshake = TlsAcceptor::from(tls.open_server()).accept(connection);
+            let (gate, members, others) = (gate.clone(), members.clone(), others.clone());
+            tokio::spawn(async move {
+                let stream = tokio::select! {
+                    stream = handshake => stream,
+                    () = members.closed() => return,
+                };
+                let Ok(mut stream) =
+                    stream.inspect_err(|error| tracing::debug!(%error, "TLS handshake failed"))
+                else {
+                    return;
+                };
+                let peer = pki::peer(stream.get_ref().1).and_then(|certificate| {
+                    let subject = certificate.identity()?.subject.clone();
+                    Some(Arc::new(Peer { subject, key: certificate.key_id(), certificate }))
+                });
+                let is_member = peer.as_ref().is_some_and(|peer| gate.is_member(peer));
+                if is_member {
+                    stream.get_mut().0.end_probation();
+                }
+                let _ = if is_member { members } else { others }.send(Ok(Client { stream, peer })).await;
+            });
+        }
+    });
+    (ReceiverStream::new(of_members), ReceiverStream::new(of_others))
+}
+
+/// A connection whose handshake is complete.
+pub struct Client {
+    stream: TlsStream<Connection>,
+    peer: PeerInfo,
+}
+
+impl Connected for Client {
+    type ConnectInfo = PeerInfo;
+
+    fn connect_info(&self) -> PeerInfo {
+        self.peer.clone()
+    }
+}
+
+impl AsyncRead for Client {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for Client {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,239 @@
+//! This metad as a client of the leader: it forwards requests from the local socket, and renews its certificate.
+//!
+//! A standby has no Raft state from which to learn the voters, so their addresses are kept in a file.
+
+use super::gate::CALLER_HEADER;
+use super::roster::{Roster, Standing};
+use crate::driver::Driver;
+use crate::raft::network::Transport;
+use crate::raft::types::MetadId;
+use crate::rpc::internal;
+use crate::rpc::leadership::Leadership;
+use api::enroll::{CREDENTIAL_FILE, RENEW_INTERVAL};
+use api::error::{NOT_LEADER, detail, not_leader};
+use api::v1::enrollment_service_client::EnrollmentServiceClient;
+use api::v1::{Certificates, MetadMember, RenewRequest};
+use axum::body::{Body, Bytes};
+use axum::http::request::Parts;
+use axum::response::Response;
+use pki::{Credential, Key, Subject};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+use tower::ServiceExt;
+
+/// The file that lists the voters. Each line has an id, a space and an address.
+const VOTERS_FILE: &str = "voters";
+const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+struct Known {
+    voters: BTreeMap<MetadId, String>,
+    /// The address that last responded as the leader.
+    leader: Option<String>,
+    /// Rotates the order of the voters, so that one that hangs does not block every call.
+    turn: usize,
+    channels: HashMap<String, Channel>,
+}
+
+/// Finds and calls the leader. Clones share their state.
+#[derive(Clone)]
+pub struct Upstream {
+    transport: Transport,
+    leadership: Leadership,
+    state_dir: PathBuf,
+    /// This metad's advertised address.
+    address: String,
+    known: Arc<Mutex<Known>>,
+}
+
+/// Records the voters in the state directory `dir`.
+pub fn store_voters(dir: &Path, voters: &[MetadMember]) -> io::Result<()> {
+    let text: String = voters.iter().map(|voter| format!("{} {}\n", voter.id, voter.address)).collect();
+    daemon::files::replace(dir, VOTERS_FILE, &text)
+}
+
+/// Issues the credential of metad `id`, whose own state holds the authority.
+pub fn issue_own(roster: &Roster, id: MetadId, key: &Key, lifetime: Duration) -> Result<Credential, Status> {
+    let certificates =
+        roster.issue(Subject::Metad(id), &key.public_key(), &[], SystemTime::now() + lifetime)?;
+    certificates.with_key(key.clone()).map_err(internal)
+}
+
+/// Returns the redirect in a response, if it is one.
+pub fn redirect_in<B>(response: &axum::http::Response<B>) -> Option<Status> {
+    Status::from_header_map(response.headers()).filter(|s| detail(s).is_some_and(|d| d.code == NOT_LEADER))
+}
+
+impl Upstream {
+    pub fn open(
+        transport: Transport,
+        leadership: Leadership,
+        dir: &Path,
+        address: &str,
+    ) -> io::Result<Upstream> {
+        let text = daemon::files::read_optional(&dir.join(VOTERS_FILE))?.unwrap_or_default();
+        let lines = text.lines().filter_map(|line| line.split_once(' '));
+        let voters = lines.filter_map(|(id, address)| Some((id.parse().ok()?, address.into()))).collect();
+        let known = Arc::new(Mutex::new(Known { voters, ..Known::default() }));
+        Ok(Upstream { transport, leadership, state_dir: dir.into(), address: address.into(), known })
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the voters as the leader last reported them.
+    pub fn voters(&self) -> Vec<MetadMember> {
+        let member = |(id, address)| MetadMember { id, address, voter: true, matched: None };
+        self.known().voters.clone().into_iter().map(member).collect()
+    }
+
+    /// Replaces the known voters.
+    pub fn set_voters(&self, voters: &[MetadMember]) {
+        let new: BTreeMap<_, _> = voters.iter().map(|voter| (voter.id, voter.address.clone())).collect();
+        let mut known = self.known();
+        if new.is_empty() || new == known.voters {
+            return;
+        }
+        known.channels.retain(|address, _| new.values().any(|current| current == address));
+        known.voters = new;
+        if let Err(error) = store_voters(&self.state_dir, voters) {
+            tracing::warn!(%error, "cannot record the voters' addresses in state_dir");
+        }
+    }
+
+    /// Returns the leader according to Raft. A metad outside the group is not notified of changes.
+    fn raft_leader(&self) -> Option<String> {
+        let metrics = self.leadership.metrics();
+        let is_voter = metrics.membership_config.voter_ids().any(|id| id == metrics.id);
+        self.transport.address_of(metrics.current_leader.filter(|_| is_voter)?)
+    }
+
+    /// Returns the address to which a client should be redirected.
+    pub fn presumed_leader(&self) -> Option<String> {
+        self.raft_leader().or_else(|| self.known().leader.clone())
+    }
+
+    /// Returns the addresses to try, the most promising first.
+    fn candidates(&self) -> VecDeque<String> {
+        let stored = self.leadership.metrics().membership_config;
+        let members = stored.voter_ids().filter_map(|id| self.transport.address_of(id));
+        let (raft_leader, mut known) = (self.raft_leader(), self.known());
+        let mut voters: Vec<String> = known.voters.values().cloned().collect();
+        known.turn = (known.turn + 1) % voters.len().max(1);
+        voters.rotate_left(known.turn);
+        raft_leader.into_iter().chain(known.leader.take()).chain(voters).chain(members).collect()
+    }
+
+    fn channel(&self, address: &str) -> Result<Channel, Status> {
+        let mut known = self.known();
+        if !known.channels.contains_key(address) {
+            known.channels.insert(address.into(), self.transport.channel(address, None).map_err(internal)?);
+        }
+        Ok(known.channels[address].clone())
+    }
+
+    /// Makes `attempt` at each candidate until one is the leader. Fails with a redirect if none is.
+    async fn call<T, F>(&self, attempt: impl Fn(Channel) -> F) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let (mut candidates, mut tried) = (self.candidates(), BTreeSet::new());
+        while let Some(address) = candidates.pop_front() {
+            if !tried.insert(address.clone()) {
+                continue;
+            }
+            let status = match attempt(self.channel(&address)?).await {
+                Ok(response) => {
+                    self.known().leader = Some(address);
+                    return Ok(response);
+                }
+                Err(status) if status.code() == Code::Unavailable => status,
+                Err(status) => return Err(status),
+            };
+            if let Some(leader) = detail(&status).and_then(|d| d.leader).filter(|leader| !leader.is_empty()) {
+                candidates.push_front(leader);
+            }
+        }
+        Err(not_leader(None))
+    }
+
+    /// Sends a request from the local socket to the leader, in the name of `account`.
+    pub async fn forward(&self, mut head: Parts, body: Bytes, account: &str) -> Result<Response, Status> {
+        head.extensions.clear();
+        head.headers.insert(CALLER_HEADER, account.parse().map_err(internal)?);
+        self.call(|channel| {
+            let body = tonic::body::Body::new(Body::from(body.clone()));
+            let request = axum::http::Request::from_parts(head.clone(), body);
+            async move {
+                let response = channel.oneshot(request).await.map_err(|e| Status::from_error(e.into()))?;
+                redirect_in(&response).map_or_else(|| Ok(response.map(Body::new)), Err)
+            }
+        })
+        .await
+    }
+
+    /// Stores `credential` and uses it for new connections.
+    pub async fn install(&self, credential: Credential) -> Result<(), Status> {
+        let (tls, path) = (self.transport.tls.clone(), self.state_dir.join(CREDENTIAL_FILE));
+        let install = move || credential.save(&path).and_then(|()| tls.replace(credential));
+        tokio::task::spawn_blocking(install).await.map_err(internal)?.map_err(internal)?;
+        tracing::info!("installed new certificates");
+        Ok(())
+    }
+
+    /// Asks the leader once for new certificates and for the current voters.
+    pub async fn renew(&self) -> Result<(), Status> {
+        let credential = self.transport.tls.credential();
+        let current = Some(Certificates::of(&credential));
+        let request = RenewRequest { current, hosts: Vec::new(), address: self.address.clone() };
+        let call = self.call(|channel| {
+            let request = request.clone();
+            async move { EnrollmentServiceClient::new(channel).renew(request).await }
+        });
+        let response =
+            tokio::time::timeout(RENEW_TIMEOUT, call).await.map_err(|_| not_leader(None))??.into_inner();
+        self.set_voters(&response.members);
+        match response.certificates {
+            Some(new) => self.install(new.with_key(credential.key().clone()).map_err(internal)?).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Keeps the certificate current. Never returns.
+    pub async fn keep_renewed(self, driver: Driver, lifetime: Duration) {
+        let mut logged = String::new();
+        loop {
+            let problem = match self.renew().await {
+                Ok(()) => String::new(),
+                Err(_) if self.transport.tls.credential().certificate().expires() < SystemTime::now() => {
+                    self.replace_expired(&driver.roster(), lifetime).await.err().unwrap_or_default()
+                }
+                Err(status) if status.code() == Code::Unavailable => logged.clone(),
+                Err(status) => status.message().to_owned(),
+            };
+            if problem != logged && !problem.is_empty() {
+                tracing::error!(problem, "cannot renew this metad's certificate");
+            }
+            logged = problem;
+            tokio::time::sleep(RENEW_INTERVAL).await;
+        }
+    }
+
+    /// With expired certificates the voters cannot elect the leader that would renew them. Each voter holds the
+    /// authority, so it issues its own.
+    async fn replace_expired(&self, roster: &Roster, lifetime: Duration) -> Result<(), String> {
+        let (id, old) = (self.transport.id, self.transport.tls.credential());
+        if roster.standing(&Subject::Metad(id), old.certificate().key_id()) != Standing::Good {
+            return Err("it has expired. Check the clock, or run: blockctl cluster join TOKEN".into());
+        }
+        tracing::warn!("this metad's certificate has expired; issuing a new one");
+        let credential = issue_own(roster, id, old.key(), lifetime).map_err(|s| s.message().to_owned())?;
+        self.install(credential).await.map_err(|status| status.message().to_owned())
+    }
+}

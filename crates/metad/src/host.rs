@@ -1,0 +1,198 @@
+//! The metad process: its state directory, its listeners and its local socket.
+//!
+//! A metad needs a credential before it has a Raft id or can speak TLS. [`Host`] serves the local socket from
+//! the start, and runs the `Metad` as soon as there is a credential.
+
+use crate::access::gate::{self, METAD_PATH};
+use crate::access::upstream::redirect_in;
+use crate::config::Config;
+use crate::metrics;
+use crate::raft::types::{Metrics, Raft};
+use crate::rpc::dry_run::WithDryRuns;
+use crate::rpc::local::LocalRpc;
+use crate::server::{DATABASE_FILE, Metad};
+use crate::state_dir::StateDir;
+use anyhow::{Context, bail};
+use api::enroll::CREDENTIAL_FILE;
+use api::listener::ACCEPT_BACKOFF;
+use api::v1::local_service_server::LocalServiceServer;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::Uri;
+use axum::response::Response;
+use pki::Credential;
+use std::fs::Permissions;
+use std::net::SocketAddr;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::path::Path;
+use std::time::{Duration, Instant};
+use tokio::net::{TcpListener, UnixListener};
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::UnixListenerStream;
+use tonic::Status;
+use tonic::service::Routes;
+use tonic::transport::Server;
+use tonic::transport::server::UdsConnectInfo;
+
+/// How long to wait for the previous process to release a listen address.
+const BIND_WAIT: Duration = Duration::from_secs(10);
+/// How long requests on the local socket may take to finish once Raft has stopped.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A metad that has bound its listeners. Call [`Host::serve`] to accept requests.
+pub struct Host {
+    /// The advertised address, as `host:port`.
+    pub address: String,
+    local: LocalRpc,
+    /// Yields the `Metad` once it has started.
+    started: mpsc::Receiver<Metad>,
+    socket: UnixListener,
+    listener: TcpListener,
+    metrics: Option<TcpListener>,
+    // Declared last so that the directory's lock is released after everything else is dropped.
+    _state_dir: StateDir,
+}
+
+impl Host {
+    /// Locks the state directory and binds the listeners. If this metad is enrolled, also loads the state and
+    /// starts Raft.
+    ///
+    /// # Errors
+    /// Fails if the directory is in use or belongs to another metad, if an address cannot be bound, or if the
+    /// credential or the database is unreadable.
+    pub async fn open(config: &Config) -> anyhow::Result<Host> {
+        let dir = StateDir::open(&config.state_dir)?;
+        let listener = bind(&dir, "metad.addr", config.address).await?;
+        let bound = listener.local_addr()?;
+        let address = config.advertise.clone().unwrap_or_else(|| bound.to_string());
+        let metrics = match config.metrics_address {
+            Some(a) => Some(bind(&dir, "metrics.addr", a).await?),
+            None => None,
+        };
+        let (local, started) = LocalRpc::new(config, &address);
+        match Credential::load(&dir.path().join(CREDENTIAL_FILE))? {
+            Some(credential) => local.start(credential).await?,
+            None if dir.path().join(DATABASE_FILE).exists() => bail!(
+                "{} has a database but no {CREDENTIAL_FILE}. Move the directory away, and replace this metad as \
+                 docs/guides/metadata-recovery.md describes",
+                dir.path().display()
+            ),
+            None => {}
+        }
+        let socket = bind_socket(&config.admin_socket)
+            .with_context(|| format!("cannot listen on {}", config.admin_socket.display()))?;
+        Ok(Host { address, local, started, socket, listener, metrics, _state_dir: dir })
+    }
+
+    /// Returns a function that yields the Raft instance once this metad is enrolled.
+    pub fn raft(&self) -> impl Fn() -> Option<Raft> + Send + Sync + use<> {
+        let local = self.local.clone();
+        move || local.running().map(|running| running.members.raft.clone())
+    }
+
+    /// Serves requests until `stop` completes, and then shuts Raft down.
+    ///
+    /// # Errors
+    /// Fails if a gRPC server fails or Raft stops by itself, for example after a storage error.
+    pub async fn serve(mut self, stop: impl Future<Output = ()> + Send + 'static) -> anyhow::Result<()> {
+        if let Some(listener) = self.metrics {
+            let local = self.local.clone();
+            let current =
+                move || local.running().map_or(Metrics::new_initial(0), |r| r.members.leadership.metrics());
+            tokio::spawn(metrics::serve(listener, current));
+        }
+        let (close, closed) = oneshot::channel::<()>();
+        let incoming = UnixListenerStream::new(self.socket).then(async |accepted| {
+            if accepted.is_err() {
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
+            }
+            accepted
+        });
+        let socket = Server::builder().add_routes(socket_routes(&self.local).into());
+        let socket =
+            tokio::spawn(socket.serve_with_incoming_shutdown(incoming, async { drop(closed.await) }));
+        let mut stop = Box::pin(stop);
+        let result = loop {
+            tokio::select! {
+                biased;
+                Some(metad) = self.started.recv() => break metad.serve(self.listener, stop).await,
+                () = &mut stop => break Ok(()),
+                // Without a certificate there is nothing to offer, and a client should not have to wait.
+                accepted = self.listener.accept() => if accepted.is_err() {
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
+                },
+            }
+        };
+        drop(close);
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, socket).await;
+        let _ = std::fs::remove_file(&self.local.config().admin_socket);
+        result
+    }
+}
+
+/// Returns the router of the local socket.
+fn socket_routes(local: &LocalRpc) -> axum::Router {
+    let service = LocalServiceServer::new(local.clone()).max_decoding_message_size(api::MESSAGE_MAX);
+    let (own, local) = (Routes::new(WithDryRuns(service)).into_axum_router(), local.clone());
+    axum::Router::new().fallback(move |request: Request| {
+        let (own, local) = (own.clone(), local.clone());
+        async move { route(&local, &own, request).await.unwrap_or_else(Status::into_http) }
+    })
+}
+
+/// Handles a local request here if possible, and otherwise forwards it to the leader.
+async fn route(local: &LocalRpc, own: &axum::Router, mut request: Request) -> Result<Response, Status> {
+    let uid = request.extensions().get::<UdsConnectInfo>().and_then(|info| Some(info.peer_cred?.uid()));
+    // The socket's mode is set only after it has been bound.
+    let account = match uid {
+        Some(0) => "root".to_owned(),
+        Some(uid) if uid == rustix::process::geteuid().as_raw() => format!("uid{uid}"),
+        _ => return Err(Status::permission_denied("only root and metad's own user may use this socket")),
+    };
+    let caller = format!("{account}@{}", local.host_name());
+    if request.uri().path() == METAD_PATH {
+        *request.uri_mut() = Uri::from_static("/blockd.v1.LocalService/Metad");
+    }
+    if request.uri().path().starts_with("/blockd.v1.LocalService/") {
+        return Ok(gate::serve_local(caller, own, request).await);
+    }
+    let running = local.running().ok_or_else(|| api::error::not_leader(None))?;
+    let (head, body) = request.into_parts();
+    let body = axum::body::to_bytes(body, api::MESSAGE_MAX).await.map_err(crate::rpc::internal)?;
+    let request = Request::from_parts(head.clone(), Body::from(body.clone()));
+    let response = gate::serve_local(caller, &running.admin, request).await;
+    match redirect_in(&response) {
+        None => Ok(response),
+        Some(_) => running.members.upstream.forward(head, body, &account).await,
+    }
+}
+
+/// Binds the local socket, replacing one that a dead process has left behind.
+fn bind_socket(path: &Path) -> std::io::Result<UnixListener> {
+    path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+    let is_socket = path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket());
+    if is_socket && std::os::unix::net::UnixStream::connect(path).is_err() {
+        std::fs::remove_file(path)?;
+    }
+    let listener = UnixListener::bind(path)?;
+    std::fs::set_permissions(path, Permissions::from_mode(0o600))?;
+    Ok(listener)
+}
+
+/// Binds `configured` and records the address in `file`. With port 0, the previously recorded port is reused.
+async fn bind(dir: &StateDir, file: &str, configured: SocketAddr) -> anyhow::Result<TcpListener> {
+    let address = dir.address(file, configured)?;
+    let deadline = Instant::now() + BIND_WAIT;
+    let listener = loop {
+        match TcpListener::bind(address).await {
+            Ok(listener) => break listener,
+            Err(e) if e.kind() == std::io::ErrorKind::AddrInUse && Instant::now() < deadline => {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+            Err(e) => return Err(e).with_context(|| format!("cannot listen on {address}")),
+        }
+    };
+    dir.write(file, &format!("{}\n", listener.local_addr()?))?;
+    Ok(listener)
+}
