@@ -17,7 +17,6 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tonic::transport::Server;
-use tonic::transport::server::TcpIncoming;
 
 /// Time from the first SIGTERM until the process exits, even if the shard hangs.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,9 +65,14 @@ pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
         serve(server().add_routes(admin::routes(&member, &info)).serve_with_incoming(socket));
         if let Some(port) = admin_port {
             port.set_nonblocking(true)?;
-            let port = TcpIncoming::from(tokio::net::TcpListener::from_std(port)?).with_nodelay(Some(true));
+            let port = api::listener::bounded(tokio::net::TcpListener::from_std(port)?);
             // The TCP port has no access control, so it serves only the read-only pages.
-            serve(server().add_routes(admin::pages(&member)).serve_with_incoming(port));
+            serve(
+                server()
+                    .max_concurrent_streams(4)
+                    .add_routes(admin::pages(&member))
+                    .serve_with_incoming(port),
+            );
         }
         tokio::spawn(signals(member.clone(), log, config));
         while let Some(message) = from_shard.recv().await {
