@@ -64,6 +64,9 @@ pub fn run<C: StateMachine>(
 ) -> anyhow::Result<StopOutcome> {
     let started = Instant::now();
     sys::raise_limits();
+    let sockets = sys::inherited_sockets().context("cannot take the sockets from systemd")?;
+    let inherited_nbd = listener::inherited(sockets, &config.nbd_socket).context("cannot use nbd_socket")?;
+    let owns_nbd_socket = inherited_nbd.is_none();
     let ring = Ring::new().context("cannot set up io_uring")?;
     let mut state = StateDir::open(&config.state_dir).context("cannot open state_dir")?;
     let data = bind_data(config, &state)?;
@@ -72,7 +75,7 @@ pub fn run<C: StateMachine>(
     let hosts = Hosts::new(config, &request);
     let (identity, request, metad) = identify(config, &mut state, &runtime, request, &hosts)?;
     let state = Arc::new(state);
-    let listeners = bind_listeners(config, &state)?;
+    let listeners = bind_listeners(config, &state, inherited_nbd)?;
     tracing::info!(
         version = crate::VERSION,
         node_id = identity.node.0,
@@ -125,25 +128,27 @@ pub fn run<C: StateMachine>(
     start_control(runtime, setup, to_shard)?;
     daemon::notify_ready();
     let outcome = shard.run().context("the event loop failed")?;
-    clean_up(config, &state, shard.failed_drives())?;
+    clean_up(config, &state, shard.failed_drives(), owns_nbd_socket)?;
     if outcome == StopOutcome::Clean {
         member.report_stopped(&control);
     }
     Ok(outcome)
 }
 
-/// Records the failed drives and removes the socket files. The control thread may not have recorded the latest
-/// failures, and the process does not wait for it.
+/// Records the failed drives and removes the socket files that this process has created. The control thread may
+/// not have recorded the latest failures, and the process does not wait for it.
 fn clean_up(
     config: &Config,
     state: &StateDir,
     failed: impl IntoIterator<Item = DriveId>,
+    owns_nbd_socket: bool,
 ) -> anyhow::Result<()> {
     for drive in failed {
         state.set_failed(&drive.to_string())?;
     }
-    for socket in [&config.nbd_socket, &config.admin_socket] {
-        let _ = std::fs::remove_file(socket);
+    let _ = std::fs::remove_file(&config.admin_socket);
+    if owns_nbd_socket {
+        let _ = std::fs::remove_file(&config.nbd_socket);
     }
     Ok(())
 }
@@ -181,12 +186,18 @@ fn bind_data(config: &Config, state: &StateDir) -> anyhow::Result<DataListener> 
     Ok(DataListener { listener, address })
 }
 
-fn bind_listeners(config: &Config, state: &StateDir) -> anyhow::Result<Listeners> {
+fn bind_listeners(
+    config: &Config,
+    state: &StateDir,
+    inherited_nbd: Option<UnixListener>,
+) -> anyhow::Result<Listeners> {
     let port = |file: &str, address: Option<SocketAddr>| {
         address.map(|a| Ok(bind_port(state, file, a)?.0)).transpose()
     };
     Ok(Listeners {
-        nbd: listener::unix(&config.nbd_socket, 0o660).context("cannot listen on nbd_socket")?,
+        nbd: inherited_nbd
+            .map_or_else(|| listener::unix(&config.nbd_socket, 0o660), Ok)
+            .context("cannot listen on nbd_socket")?,
         nbd_port: port("nbd.addr", config.nbd_tcp)
             .map_err(|e: anyhow::Error| e.context("cannot listen on nbd_tcp"))?,
         admin: listener::unix(&config.admin_socket, 0o600).context("cannot listen on admin_socket")?,

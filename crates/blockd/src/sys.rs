@@ -32,6 +32,13 @@ pub fn eventfd() -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
+/// Takes the sockets that systemd has passed to this process. Later calls return none.
+pub fn inherited_sockets() -> io::Result<Vec<OwnedFd>> {
+    // SAFETY: systemd has opened these descriptors for this process, and nothing else in it knows them.
+    // `listen_fds` removes its environment variables, so it yields each descriptor only once.
+    Ok(sd_notify::listen_fds()?.map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }).collect())
+}
+
 /// Creates an unconnected TCP socket for the family of `address`. It is blocking so that io_uring waits on
 /// it.
 pub fn tcp_socket(address: std::net::SocketAddr) -> io::Result<OwnedFd> {

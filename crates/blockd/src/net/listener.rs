@@ -2,8 +2,8 @@
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -21,6 +21,9 @@ pub enum ListenError {
     /// The path exists and is not a socket.
     #[error("{0}: the path exists and is not a socket. Move it away, or configure another path")]
     NotSocket(PathBuf),
+    /// systemd has passed sockets, but none is at the configured path.
+    #[error("{0}: systemd passed another socket. Set ListenStream= in blockd.socket to this path")]
+    NotInherited(PathBuf),
     /// The TCP address could not be bound.
     #[error("{address}: {source}")]
     Port { address: SocketAddr, source: io::Error },
@@ -76,6 +79,28 @@ pub fn unix(path: &Path, mode: u32) -> Result<UnixListener, ListenError> {
     bind().map_err(failed)
 }
 
+/// Returns the Unix socket at `path` from among the `sockets` that systemd has passed, or `None` if it has passed
+/// none.
+///
+/// # Errors
+/// Fails if there are sockets but none is at `path`. Clients of the other sockets would wait forever.
+pub fn inherited(sockets: Vec<OwnedFd>, path: &Path) -> Result<Option<UnixListener>, ListenError> {
+    if sockets.is_empty() {
+        return Ok(None);
+    }
+    // The paths may differ by a symbolic link such as /var/run.
+    let file = |path: &Path| std::fs::metadata(path).ok().map(|m| (m.dev(), m.ino()));
+    let is_at_path = |socket: &UnixListener| {
+        let bound = socket.local_addr().ok().and_then(|address| file(address.as_pathname()?));
+        bound.is_some() && bound == file(path)
+    };
+    let socket = sockets.into_iter().map(UnixListener::from).find(is_at_path);
+    let socket = socket.ok_or_else(|| ListenError::NotInherited(path.into()))?;
+    // io_uring waits only on blocking sockets.
+    socket.set_nonblocking(false).map_err(|source| ListenError::Socket { path: path.into(), source })?;
+    Ok(Some(socket))
+}
+
 /// Listens on a TCP address and returns the bound address. If the port is 0, `previous` is tried first.
 ///
 /// # Errors
@@ -120,6 +145,17 @@ mod tests {
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert!(UnixStream::connect(&path).is_ok());
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file remains");
+    }
+
+    #[test]
+    fn an_inherited_socket_must_be_at_the_configured_path() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, other) = (dir.path().join("nbd.sock"), dir.path().join("other.sock"));
+        let socket = UnixListener::bind(&path).unwrap();
+        let passed = || vec![socket.try_clone().unwrap().into()];
+        assert!(matches!(inherited(Vec::new(), &path), Ok(None)));
+        assert!(matches!(inherited(passed(), &path), Ok(Some(_))));
+        assert!(matches!(inherited(passed(), &other), Err(ListenError::NotInherited(_))));
     }
 
     #[test]

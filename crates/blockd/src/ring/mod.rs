@@ -133,6 +133,22 @@ impl<T> Ring<T> {
         // SAFETY: the call takes no pointers, and `raw` is open because `fds` keeps it while operations are
         // in flight.
         unsafe { libc::shutdown(raw, libc::SHUT_RDWR) };
+        self.cancel(target);
+    }
+
+    /// Stops accepting on a listening socket at once, and closes this process's descriptor. Unlike
+    /// [`Ring::close`], it leaves the socket intact for systemd, which may hold it too.
+    pub fn close_listener(&mut self, fd: Fd) {
+        let target = self.fds.target_of(fd);
+        if !self.fds.close(&self.uring, fd) {
+            self.cancel(target);
+            self.enter_calls += 1;
+            // After a failure, the next iteration submits the cancellation.
+            let _ = self.uring.submit();
+        }
+    }
+
+    fn cancel(&mut self, target: fds::Target) {
         let n = target.fd.0;
         let builder = if target.flags.contains(squeue::Flags::FIXED_FILE) {
             types::CancelBuilder::fd(types::Fixed(n.cast_unsigned()))

@@ -414,8 +414,9 @@ impl<C: StateMachine> Shard<C> {
             return;
         }
         self.stop_deadline = Some(now + SHUTDOWN_TIMEOUT);
+        // This comes first, so that a guest that reconnects waits in the socket's backlog for the next process.
         for listener in &self.listeners {
-            self.ring.close(listener.fd);
+            self.ring.close_listener(listener.fd);
         }
         self.listeners.clear();
         self.exports.drain();

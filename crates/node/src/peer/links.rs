@@ -394,6 +394,11 @@ impl Links {
             return Err(Refusal::OldConnection);
         }
         self.peer(node).newest = number.max(newest);
+        if agreed.process > newest.0 {
+            // The peer has restarted, so the failures that caused the backoff are over.
+            let peer = self.peer(node);
+            (peer.backoff, peer.dial_at) = (BACKOFF_MIN, now);
+        }
         if let Some(link) = self.links.get_mut(&id) {
             (link.phase, link.since) = (Phase::AwaitingDrives(Box::new(agreed)), now);
         }

@@ -63,6 +63,18 @@ fn redial_backs_off_and_resets_after_a_working_connection() {
 }
 
 #[test]
+fn a_peer_that_has_restarted_is_redialled_without_backoff() {
+    let (mut links, mut out) = new_links();
+    links.maintain(T0, &mut out);
+    links.on_closed(T0, dialled(&mut out).unwrap());
+    assert!(links.next_wake() > T0);
+    links.on_accepted(T0, LinkId(100));
+    links.on_hello(T0, LinkId(100), agreed(4, 1)).unwrap();
+    links.maintain(T0, &mut out);
+    assert!(dialled(&mut out).is_some());
+}
+
+#[test]
 fn idle_link_is_pinged_and_times_out_without_a_response() {
     let (mut links, mut out) = new_links();
     links.maintain(T0, &mut out);

@@ -9,3 +9,4 @@ mod drain;
 mod drives;
 mod health;
 mod just_stopped;
+mod restart;
