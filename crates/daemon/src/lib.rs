@@ -20,7 +20,7 @@ pub mod priority;
 use sd_notify::NotifyState;
 use serde::{Deserialize, Serialize};
 use std::process::ExitCode;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Output format of the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, Default, clap::ValueEnum)]
@@ -68,6 +68,20 @@ pub fn notify_ready() {
 /// Notifies systemd that the daemon is shutting down, under the same conditions as [`notify_ready`].
 pub fn notify_stopping() {
     let _ = sd_notify::notify(false, &[NotifyState::Stopping]);
+}
+
+/// Returns how often to call [`notify_alive`], which is a quarter of the service's `WatchdogSec=`, or `None` if
+/// systemd does not watch this process.
+#[must_use]
+pub fn watchdog_interval() -> Option<Duration> {
+    let micros = std::env::var("WATCHDOG_USEC").ok()?.parse().ok().filter(|micros| *micros > 0)?;
+    let for_another = std::env::var("WATCHDOG_PID").is_ok_and(|pid| pid.parse() != Ok(std::process::id()));
+    (!for_another).then(|| Duration::from_micros(micros) / 4)
+}
+
+/// Resets systemd's watchdog. Call it only after the daemon's event loops have proved that they run.
+pub fn notify_alive() {
+    let _ = sd_notify::notify(false, &[NotifyState::Watchdog]);
 }
 
 /// Returns the wall-clock time in Unix milliseconds. It can jump, so never use it for timeouts or leases.

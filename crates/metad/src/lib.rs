@@ -33,6 +33,7 @@ pub mod raft;
 mod rpc;
 mod server;
 mod state_dir;
+mod watchdog;
 
 /// Version of this build.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

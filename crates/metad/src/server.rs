@@ -155,6 +155,7 @@ impl Metad {
         listener: TcpListener,
         stop: impl Future<Output = ()> + Send + 'static,
     ) -> anyhow::Result<()> {
+        tokio::spawn(crate::watchdog::feed(self.node.driver.clone(), self.raft.clone()));
         let (drained, drain) = tokio::sync::oneshot::channel();
         let (follow, driver) = (self.follow, self.node.driver.clone());
         let stop = async move {

@@ -1,4 +1,5 @@
-//! Periodic tasks of the control thread that keep the node's knowledge of its drives and of the metads current.
+//! Periodic tasks of the control thread. They feed systemd's watchdog, and keep the node's knowledge of its drives
+//! and of the metads current.
 
 use super::member::Member;
 use super::{ToControl, ToShard};
@@ -9,9 +10,21 @@ const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts the tasks. They are separate because each can wait for a long time.
 pub fn spawn(member: &Arc<Member>) {
+    tokio::spawn(feed_watchdog(member.clone()));
     tokio::spawn(measure_drives(member.clone()));
     tokio::spawn(forget_removed_drives(member.clone()));
     tokio::spawn(store_metad_addresses(member.clone()));
+}
+
+/// Feeds the watchdog after each round trip through the shard's event loop, so that a hang of either thread stops it.
+async fn feed_watchdog(member: Arc<Member>) {
+    let Some(interval) = daemon::watchdog_interval() else { return };
+    loop {
+        if member.shard_status().await.is_some() {
+            daemon::notify_alive();
+        }
+        tokio::time::sleep(interval).await;
+    }
 }
 
 /// Notices devices that have been enlarged, for the next heartbeat.

@@ -22,6 +22,10 @@ struct Daemon {
 impl Daemon {
     /// Starts metad in `dir` with its log in a file, and waits for its readiness notification.
     fn start(dir: &Path, config: &str, args: &[&str], log_max: u64) -> Daemon {
+        Daemon::start_with(dir, config, args, &[("BLOCKD_LOG_MAX", &log_max.to_string())])
+    }
+
+    fn start_with(dir: &Path, config: &str, args: &[&str], variables: &[(&str, &str)]) -> Daemon {
         let path = dir.join("metad.toml");
         std::fs::write(&path, config).unwrap();
         let (log, socket) = (dir.join("log"), dir.join("notify"));
@@ -33,7 +37,7 @@ impl Daemon {
             .arg(&path)
             .args(args)
             .env("NOTIFY_SOCKET", &socket)
-            .env("BLOCKD_LOG_MAX", log_max.to_string())
+            .envs(variables.iter().copied())
             .stdin(Stdio::null())
             .stdout(file.try_clone().unwrap())
             .stderr(file)
@@ -97,6 +101,13 @@ fn sighup_reloads_the_configuration_without_exiting() {
     metad.signal(Signal::TERM);
     assert_eq!(metad.notification(), "STOPPING=1\n");
     assert!(metad.child.wait().unwrap().success());
+}
+
+#[test]
+fn the_watchdog_is_fed_repeatedly() {
+    let dir = tempfile::tempdir().unwrap();
+    let metad = Daemon::start_with(dir.path(), &config("warn"), &[], &[("WATCHDOG_USEC", "200000")]);
+    assert_eq!([metad.notification(), metad.notification()], ["WATCHDOG=1\n"; 2]);
 }
 
 #[test]
