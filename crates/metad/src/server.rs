@@ -48,6 +48,7 @@ pub struct Metad {
     running: Running,
     node: NodeRpc,
     peers: RaftRpc,
+    elections: Elections,
     /// The task that makes the driver act as the leader.
     follow: tokio::task::AbortHandle,
     /// The task that renews this metad's certificate.
@@ -125,7 +126,8 @@ impl Metad {
         Ok(Metad {
             running: Running { driver: driver.clone(), members, backups, admin },
             node: NodeRpc { driver, leadership },
-            peers: RaftRpc::new(transport, elections, raft.clone(), snapshots),
+            peers: RaftRpc::new(transport, elections.clone(), raft.clone(), snapshots),
+            elections,
             follow,
             renewal,
             raft,
@@ -146,7 +148,7 @@ impl Metad {
         self.running.clone()
     }
 
-    /// Serves requests until `stop` completes, and then shuts Raft down.
+    /// Serves requests until `stop` completes, and then hands over leadership and shuts Raft down.
     ///
     /// # Errors
     /// Fails if the gRPC server fails or Raft stops by itself, for example after a storage error.
@@ -163,6 +165,7 @@ impl Metad {
             // Heartbeats no longer arrive from here on. A driver that went on leading would mark every node down.
             follow.abort();
             driver.set_leader(false);
+            self.elections.hand_over().await;
             let _ = drained.send(());
         };
         let server = serve_port(listener, self.running, self.node, self.peers, stop);

@@ -8,8 +8,9 @@
 //!   has no newer log, and can connect back to the member. This is Raft's pre-vote with a reachability check.
 //! - A leader probes the voters periodically. If they respond but cannot connect back, it stops sending log
 //!   entries and heartbeats, so that they elect another leader.
+//! - A leader that is being stopped *hands over*: its probes ask the voters to start an election at once.
 //!
-//! Probes change no state, so they cannot affect Raft's safety.
+//! A probe can at most start an election, so it cannot affect Raft's safety.
 
 use super::network::{Transport, decode, encode};
 use super::types::{LogId, MetadId, Metrics, Raft, Vote};
@@ -34,6 +35,8 @@ struct Probe {
     address: String,
     /// The index and leader of the sender's last log entry. `None` if a leader sends the probe.
     last_log: Option<LogId>,
+    /// The sender's vote, if the sender is a leader that asks the receiver to take over.
+    resigning: Option<Vote>,
 }
 
 /// The response to a probe.
@@ -173,6 +176,39 @@ impl Elections {
         self.set_lost_leader(None);
     }
 
+    /// Makes another voter the leader, if this metad leads. The caller must have stopped proposing commands. If the
+    /// attempt fails, the others elect a leader after their timeout.
+    ///
+    /// openraft has no call for this, and a follower refuses to vote while its leader's lease lasts. But the leader
+    /// votes, and so does a candidate for one with a higher id. The voters are therefore asked to stand in ascending
+    /// order, and each gets the votes of this metad and of the earlier ones, until that is a quorum.
+    pub async fn hand_over(&self) {
+        let Metrics { id: me, vote, state: ServerState::Leader, .. } = self.metrics() else { return };
+        let timeout = self.heartbeat_interval();
+        let all_caught_up = |m: &Metrics| caught_up(m).count() + 1 == m.membership_config.voter_ids().count();
+        // A voter that is down never catches up, and is left out.
+        let _ = self.raft.wait(Some(timeout)).metrics(all_caught_up, "the voters have the log").await;
+        let successor = |m: &Metrics| m.current_leader.filter(|id| *id != me);
+        let payload = encode(&Probe { address: String::new(), last_log: None, resigning: Some(vote) });
+        let candidates: BTreeSet<MetadId> = caught_up(&self.metrics()).collect();
+        let quorum = self.metrics().membership_config.voter_ids().count() / 2 + 1;
+        if candidates.len() < quorum {
+            // The remaining voters could not keep a leader.
+            return;
+        }
+        for (earlier, &id) in candidates.iter().enumerate() {
+            self.transport.probe(id, payload.clone(), self.lease()).await;
+            if earlier + 2 < quorum {
+                continue;
+            }
+            let wait = self.raft.wait(Some(self.lease() / 2));
+            if let Ok(metrics) = wait.metrics(|m| successor(m).is_some(), "a new leader").await {
+                return tracing::info!(leader = successor(&metrics), "handed over leadership");
+            }
+        }
+        tracing::warn!("cannot hand over leadership; the other metads will elect a leader");
+    }
+
     fn log_unreachable(&self) {
         let id = self.transport.id;
         tracing::error!(
@@ -186,7 +222,8 @@ impl Elections {
     async fn probe_voters(&self, last_log: Option<LogId>, wanted: Verdict) -> Round {
         let me = self.transport.id;
         let stored = self.raft.metrics().borrow().membership_config.clone();
-        let payload = encode(&Probe { address: self.transport.address_of(me).unwrap_or_default(), last_log });
+        let address = self.transport.address_of(me).unwrap_or_default();
+        let payload = encode(&Probe { address, last_log, resigning: None });
         let mut probes = JoinSet::new();
         for id in stored.voter_ids().filter(|id| *id != me) {
             let (transport, payload, timeout) = (self.transport.clone(), payload.clone(), self.lease());
@@ -209,6 +246,14 @@ impl Elections {
     /// Handles a probe from metad `from` and returns the encoded verdict.
     pub async fn on_probe(&self, from: MetadId, payload: &[u8]) -> Result<Vec<u8>, Status> {
         let probe: Probe = decode(payload)?;
+        if let Some(vote) = probe.resigning {
+            if self.metrics().vote == vote {
+                // The trigger fails only if Raft has stopped. Reading the vote waits until the election has begun.
+                drop(self.raft.trigger().elect().await);
+                self.vote().await;
+            }
+            return Ok(encode(&Verdict::Reachable));
+        }
         let verdict = if !self.can_connect(from, &probe.address).await {
             Verdict::Unreachable
         } else if probe.last_log.is_some() && !self.has_leader().await && probe.last_log >= self.last_log() {
@@ -237,4 +282,11 @@ impl Elections {
         };
         since_quorum.is_some_and(|age| age <= self.lease()) || self.vote().await.is_none_or(leased)
     }
+}
+
+/// Returns the other voters that have this leader's whole log.
+fn caught_up(metrics: &Metrics) -> impl Iterator<Item = MetadId> {
+    let matched = |id: &MetadId| Some(metrics.replication.as_ref()?.get(id)?.as_ref()?.index);
+    let others = metrics.membership_config.voter_ids().filter(|id| *id != metrics.id);
+    others.filter(move |id| matched(id) == metrics.last_log_index)
 }

@@ -21,6 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 
 mod access;
 mod addresses;
+mod handover;
 
 const KEEPALIVE: Duration = Duration::from_secs(20);
 
