@@ -84,6 +84,11 @@ pub const HEALTH: &[Entry] = entries! {
     /// network and power.
     NODE_FLAPPING "Node is flapping"
 
+    /// `blockctl node maintenance on` was run for the node. However long it is down, its replicas are not
+    /// rebuilt on other nodes. Run `blockctl node maintenance off NODE` when the work is finished, or if the
+    /// node will not return.
+    NODE_MAINTENANCE "Node is in maintenance"
+
     /// The leader does not know the state of these nodes, because it was just elected or their blockd
     /// has just exited or started. Within seconds, each node either reports or is marked down.
     NODE_UNREPORTED "Nodes have not reported"

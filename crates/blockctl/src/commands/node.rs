@@ -1,10 +1,12 @@
 //! `blockctl node`.
 
 use super::job::DrainOptions;
+use crate::admin;
 use crate::context::Context;
 use crate::error::Result;
 use crate::output::{Output, approximate_duration, count, details, drive_id, lasting, list, table};
 use api::v1;
+use api::v1::blockd_admin_client::BlockdAdminClient;
 use client::control::{Rpc, request_id};
 use proto::text::format_size;
 use serde_json::{Value, json};
@@ -41,6 +43,17 @@ pub enum Command {
         /// Name or ID of the node.
         node: String,
     },
+    /// Keep a node's replicas from being rebuilt while it reboots or is repaired.
+    ///
+    /// The node continues to serve for as long as it runs. While it is down, its volumes have one copy fewer,
+    /// without a time limit. `node ok-to-stop` for other nodes assumes that it may stop at any moment.
+    #[command(after_help = examples!("node maintenance on", "node maintenance off n3"))]
+    Maintenance {
+        /// Whether to start or end the maintenance.
+        state: Switch,
+        /// Name or ID of the node [default: the node whose blockd runs on this host]
+        node: Option<String>,
+    },
     /// Start a job that moves all replicas off a node.
     ///
     /// Volumes stay online and fully replicated. The node receives no new replicas until the drain is undone.
@@ -68,6 +81,12 @@ pub enum Command {
     },
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub enum Switch {
+    On,
+    Off,
+}
+
 impl Command {
     pub async fn run(self, context: &Context) -> Result<Output> {
         match self {
@@ -75,6 +94,7 @@ impl Command {
             Command::Show { node } => show(context, node).await,
             Command::Add { name, zone } => add(context, name, zone.unwrap_or_default()).await,
             Command::OkToStop { node } => ok_to_stop(context, node).await,
+            Command::Maintenance { state, node } => maintenance(context, node, state == Switch::On).await,
             Command::Drain { node, drain } => {
                 let target = format!("node {node}");
                 let request = v1::DrainNodeRequest { node, drain: !drain.undo, request_id: request_id() };
@@ -101,6 +121,15 @@ fn state(node: &v1::Node) -> &'static str {
     }
 }
 
+/// Returns the state for people, which also mentions maintenance.
+fn state_text(node: &v1::Node, since: &str) -> String {
+    format!(
+        "{}{since}{}",
+        state(node),
+        if node.maintenance_since_ms.is_some() { ", maintenance" } else { "" }
+    )
+}
+
 fn drive_ids(node: &v1::Node) -> Vec<String> {
     node.drives.iter().copied().map(drive_id).collect()
 }
@@ -111,7 +140,7 @@ fn to_json(node: &v1::Node) -> Value {
         "state": state(node), "up": node.up, "down_since_ms": node.down_since_ms, "draining": node.draining,
         "drives": drive_ids(node), "flap_count": node.flap_count, "flap_damping_ms": node.held_out_ms,
         "replicas": node.replicas, "sessions": node.sessions, "capacity_bytes": node.capacity,
-        "used_bytes": node.used,
+        "used_bytes": node.used, "maintenance": node.maintenance_since_ms.is_some(),
     })
 }
 
@@ -120,7 +149,7 @@ async fn list_nodes(context: &Context) -> Result<Output> {
     let rows = nodes.iter().map(|node| {
         [
             node.name.clone(),
-            state(node).into(),
+            state_text(node, ""),
             node.drives.len().to_string(),
             node.replicas.to_string(),
             node.sessions.to_string(),
@@ -143,7 +172,7 @@ async fn show(context: &Context, node: String) -> Result<Output> {
     });
     let text = details(&[
         ("Node", node.name.clone()),
-        ("State", format!("{}{}", state(&node), lasting(node.down_since_ms))),
+        ("State", state_text(&node, &lasting(node.down_since_ms))),
         ("Flapping", flapping.unwrap_or_default()),
         ("Zone", node.zone.clone()),
         ("Address", node.data_address.clone()),
@@ -184,6 +213,32 @@ async fn ok_to_stop(context: &Context, node: String) -> Result<Output> {
         "attached": check.guests, "single_copy": check.single_copy,
     });
     Ok(Output::new("node.ok-to-stop/1", json, lines.join("\n")).fail_unless(check.ok))
+}
+
+/// Asks the local blockd for the name of its node.
+async fn local_node(context: &Context) -> Result<String> {
+    let channel = admin::connect(context, None, admin::DEFAULT_SOCKET.as_ref()).await;
+    let channel = channel.map_err(|error| error.fix("name the node in the command, or start blockd"))?;
+    let status = BlockdAdminClient::new(channel).status(v1::BlockdStatusRequest {}).await?;
+    Ok(status.into_inner().name)
+}
+
+async fn maintenance(context: &Context, node: Option<String>, on: bool) -> Result<Output> {
+    let node = match node {
+        Some(node) => node,
+        None => local_node(context).await?,
+    };
+    let change =
+        context.change(&format!("{} the maintenance of node {node}", if on { "start" } else { "end" }))?;
+    let request = v1::SetMaintenanceRequest { node, on, request_id: request_id() };
+    let Some(node) = change.send(request, Rpc::set_maintenance).await? else { return Ok(change.preview()) };
+    let text = match on {
+        true => {
+            format!("Node {} is in maintenance; its replicas will not be rebuilt while it is down", node.name)
+        }
+        false => format!("Node {} has left maintenance", node.name),
+    };
+    Ok(Output::new("node.maintenance/1", to_json(&node), text))
 }
 
 async fn readmit(context: &Context, node: String) -> Result<Output> {

@@ -63,6 +63,8 @@ pub enum AdminRequest {
     NodeRemove { node: String },
     /// Lets a host with a new state directory register as a node that is down.
     NodeReadmit { node: String },
+    /// Starts or ends the maintenance of a node, during which its replicas are not rebuilt.
+    NodeMaintenance { node: String, on: bool },
     /// Reports how stopping the node would affect volumes. Changes nothing.
     NodeOkToStop { node: String },
     /// Adds a drive to a node.

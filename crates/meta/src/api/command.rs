@@ -427,6 +427,8 @@ pub enum Op {
     NodeReadmit { node: NodeId },
     /// Changes who has access to the cluster.
     Access(crate::access::AccessOp),
+    /// Starts or ends the maintenance of a node.
+    NodeMaintenance { node: NodeId, on: bool },
 }
 
 impl Op {

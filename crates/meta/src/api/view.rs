@@ -129,6 +129,8 @@ pub struct NodeView {
     pub down_since_ms: Option<u64>,
     /// The node accepts no replicas, and is being emptied.
     pub draining: bool,
+    /// Since when the node has been in maintenance.
+    pub maintenance_ms: Option<u64>,
     /// How many times in a row the node has gone down.
     pub flap_count: u8,
     /// If the node is alive but kept down by flap damping, the remaining duration.

@@ -274,6 +274,7 @@ impl Service {
             }
             AdminRequest::NodeDrain { .. }
             | AdminRequest::NodeRemove { .. }
+            | AdminRequest::NodeMaintenance { .. }
             | AdminRequest::NodeReadmit { .. } => command(node_command(state, request)?),
             AdminRequest::DriveAdd { .. }
             | AdminRequest::DriveRetire { .. }
@@ -489,6 +490,9 @@ fn node_command(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRef
             Ok(Op::NodeDrain { node: find_node(state, &node)?, drain })
         }
         AdminRequest::NodeReadmit { node } => Ok(Op::NodeReadmit { node: find_node(state, &node)? }),
+        AdminRequest::NodeMaintenance { node, on } => {
+            Ok(Op::NodeMaintenance { node: find_node(state, &node)?, on })
+        }
         AdminRequest::NodeRemove { node } => Ok(Op::NodeRemove { node: find_node(state, &node)? }),
         _ => unreachable!("the caller matched the variant"),
     }

@@ -110,6 +110,7 @@ pub enum EventKind {
     MigrationAllowed { name: String, from: String, to: String, force: Option<String> },
     HandedOver { name: String, from: String, to: String },
     Access(crate::access::AccessEvent),
+    NodeMaintenance { name: String, on: bool },
 }
 
 impl EventKind {
@@ -126,6 +127,7 @@ impl EventKind {
             EventKind::NodeDown { .. } => "NodeDown",
             EventKind::NodeUp { .. } => "NodeUp",
             EventKind::NodeDrain { .. } => "NodeDrain",
+            EventKind::NodeMaintenance { .. } => "NodeMaintenance",
             EventKind::DriveAdded { .. } => "DriveAdded",
             EventKind::DriveDown { .. } => "DriveDown",
             EventKind::DriveUp { .. } => "DriveUp",
@@ -251,6 +253,8 @@ impl fmt::Display for EventKind {
             EventKind::NodeDrain { name, drain: false } => {
                 write!(f, "Node {name} accepts replicas again")
             }
+            EventKind::NodeMaintenance { name, on: true } => write!(f, "Node {name} is in maintenance"),
+            EventKind::NodeMaintenance { name, on: false } => write!(f, "Node {name} has left maintenance"),
             EventKind::DriveAdded { drive, node } => write!(f, "Added drive {drive} on node {node}"),
             EventKind::DriveDown { drive, node } => write!(f, "Drive {drive} on node {node} has failed"),
             EventKind::DriveUp { drive, node, down_ms } => {

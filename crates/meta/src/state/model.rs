@@ -101,6 +101,8 @@ pub struct Node {
     pub up_uptime_ms: u64,
     /// How many times in a row the node had gone down when it last came up. Used for flap damping.
     pub flap_count: u8,
+    /// Since when the node has been in maintenance. Its replicas are then not rebuilt, however long it is down.
+    pub maintenance_ms: Option<u64>,
 }
 
 impl Node {

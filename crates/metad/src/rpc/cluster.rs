@@ -325,6 +325,13 @@ impl ClusterService for ClusterRpc {
         self.perform(&args.request_id, AdminRequest::NodeReadmit { node: args.node }).await
     }
 
+    async fn set_maintenance(&self, request: Request<v1::SetMaintenanceRequest>) -> RpcResult<v1::Node> {
+        let args = request.into_inner();
+        let op = AdminRequest::NodeMaintenance { node: args.node.clone(), on: args.on };
+        self.execute(&args.request_id, op).await?;
+        self.show_node_named(args.node).await
+    }
+
     async fn check_stop(&self, request: Request<v1::CheckStopRequest>) -> RpcResult<v1::StopCheck> {
         match self.execute(&[], AdminRequest::NodeOkToStop { node: request.into_inner().node }).await? {
             AdminResponse::StopImpact(view) => {

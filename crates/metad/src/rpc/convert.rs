@@ -97,6 +97,7 @@ pub fn node(view: NodeView) -> v1::Node {
         up: view.up,
         down_since_ms: view.down_since_ms,
         draining: view.draining,
+        maintenance_since_ms: view.maintenance_ms,
         flap_count: view.flap_count.into(),
         held_out_ms: view.flap_damping_ms,
         drives: view.drives.into_iter().map(|d| d.0).collect(),

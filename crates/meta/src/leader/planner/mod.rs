@@ -2,8 +2,8 @@
 //!
 //! In the desired state, every branch with pending work has a session, and every chunk has exactly its number
 //! of copies on drives that are not *out*. A drive is out if it or its node is being drained, it was rolled
-//! back, it has failed, or it has been down for longer than `down_out`. During a mass failure, being down or
-//! failed does not make a drive out.
+//! back, it has failed, or it has been down for longer than `down_out` while its node is not in maintenance.
+//! During a mass failure, being down or failed does not make a drive out.
 //!
 //! Branches are queued when the change log mentions them, and by a periodic scan. For each one, `plan_branch`
 //! assigns a maintenance session if needed, and then adds or removes replicas according to a
@@ -127,10 +127,11 @@ pub(crate) struct DriveConditions {
 impl Service {
     pub(crate) fn conditions(&self, state: &MetaState) -> DriveConditions {
         let mass_failure = state.is_mass_failure();
-        let expired = |since: u64| self.seconds_until_out(state, since) == 0;
         let is_out = |id: &DriveId| {
             let d = &state.drives()[id];
             let node = state.nodes().get(&d.node);
+            let expired =
+                |since: u64| !state.in_maintenance(d.node) && self.seconds_until_out(state, since) == 0;
             let emptied = d.retired || d.rolled_back || node.is_none_or(|n| n.drain);
             // A drive that its node reports as failed is closed and will not return by itself, so it is out
             // immediately.

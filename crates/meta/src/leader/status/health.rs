@@ -50,6 +50,7 @@ impl Service {
         self.stall_checks(state, &mut checks);
         self.volume_checks(&totals, &mut checks);
         self.node_checks(state, &conditions, &mut checks);
+        checks.extend(maintenance_checks(state));
         self.drive_checks(state, &conditions, &mut checks);
         self.growth_checks(state, &mut checks);
         self.report_checks(state, &mut checks);
@@ -169,7 +170,7 @@ impl Service {
 
     fn node_checks(&self, state: &MetaState, conditions: &DriveConditions, checks: &mut Vec<HealthCheck>) {
         for (id, node) in state.nodes() {
-            let Some((since, cause)) = node.down else { continue };
+            let Some((since, cause)) = node.down.filter(|_| node.maintenance_ms.is_none()) else { continue };
             if let Some(left) = self.hold_down_left(state, *id) {
                 checks.push(HealthCheck {
                     health: Health::Warn,
@@ -287,6 +288,24 @@ impl Service {
             }
         }
     }
+}
+
+/// Returns a warning for each node in maintenance. It takes the place of `NODE_DOWN`.
+fn maintenance_checks(state: &MetaState) -> impl Iterator<Item = HealthCheck> {
+    state.nodes().values().filter(|node| node.maintenance_ms.is_some()).map(|node| HealthCheck {
+        health: Health::Warn,
+        code: "NODE_MAINTENANCE".into(),
+        message: format!(
+            "Node {} is {}in maintenance",
+            node.name,
+            if node.down.is_some() { "down and " } else { "" }
+        ),
+        since_ms: node.maintenance_ms,
+        action: format!(
+            "its replicas are not rebuilt until you run blockctl node maintenance off {}",
+            node.name
+        ),
+    })
 }
 
 fn fill_check(fill: Fill, percent: u64, full: u64) -> (Health, &'static str, String, String) {

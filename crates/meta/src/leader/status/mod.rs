@@ -111,6 +111,7 @@ impl Service {
             up: node.down.is_none(),
             down_since_ms: node.down.map(|(t, _)| t),
             draining: node.drain,
+            maintenance_ms: node.maintenance_ms,
             flap_count: state.flap_count(id),
             flap_damping_ms: self.hold_down_left(state, id).map(Span::as_millis),
             replicas: drives.iter().map(|d| state.replicas_on(*d)).sum(),
@@ -322,6 +323,7 @@ impl Service {
                 (_, _, true) => {
                     capacity.describe("rebuilding its replicas on other nodes".to_owned(), &instead)
                 }
+                _ if state.in_maintenance(node) => "rebuild is paused: the node is in maintenance".to_owned(),
                 _ if conditions.mass_failure => {
                     "rebuild is paused: more than a third of the nodes are down".to_owned()
                 }

@@ -44,7 +44,8 @@ impl MetaState {
         since.max(self.header.mass_failure_ended_uptime_ms)
     }
 
-    /// Returns how many times in a row the node has gone down, including the current outage.
+    /// Returns how many times in a row the node has gone down, including the current outage unless it is
+    /// planned maintenance.
     pub fn flap_count(&self, id: NodeId) -> u8 {
         let Some(node) = self.nodes.get(&id) else { return 0 };
         if node.down.is_none() {
@@ -54,7 +55,11 @@ impl MetaState {
         let before =
             if since.saturating_sub(node.up_uptime_ms) >= STABLE_AFTER_MS { 0 } else { node.flap_count };
         let in_mass_failure = self.is_mass_failure() || self.header.mass_failure_ended_uptime_ms >= since;
-        if in_mass_failure || node.process.0 == 0 { before } else { before.saturating_add(1) }
+        if in_mass_failure || node.process.0 == 0 || node.maintenance_ms.is_some() {
+            before
+        } else {
+            before.saturating_add(1)
+        }
     }
 }
 

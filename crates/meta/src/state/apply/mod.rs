@@ -48,6 +48,7 @@ impl MetaState {
             | Op::NodeDrain { .. }
             | Op::NodeRemove { .. }
             | Op::NodeReadmit { .. }
+            | Op::NodeMaintenance { .. }
             | Op::NodeStopped { .. }
             | Op::NodeDown { .. }
             | Op::NodeUp { .. } => self.dispatch_node(at, op),

@@ -60,6 +60,7 @@ impl MetaState {
             }
             Op::NodeDrain { node, drain } => Response::Admin(self.apply_node_drain(at, *node, *drain)),
             Op::NodeReadmit { node } => Response::Admin(self.apply_node_readmit(at, *node)),
+            Op::NodeMaintenance { node, on } => Response::Admin(self.apply_node_maintenance(at, *node, *on)),
             Op::NodeRemove { node } => Response::Admin(self.apply_node_remove(at, *node)),
             Op::NodeStopped { node, process } => Response::Internal(self.apply_node_stopped(*node, *process)),
             Op::NodeDown { node, expected_changes, cause } => {
@@ -126,6 +127,7 @@ impl MetaState {
             added_ms: at,
             up_uptime_ms: 0,
             flap_count: 0,
+            maintenance_ms: None,
         };
         self.nodes.insert(id, node);
         self.index.node_names.insert(name.to_owned(), id);
@@ -203,6 +205,29 @@ impl MetaState {
             return Ok(AdminResponse::JobStarted { job: self.start_move(at, format!("node {name}"), kind) });
         }
         self.end_move(at, kind, JobState::Cancelled);
+        Ok(AdminResponse::Done)
+    }
+
+    fn apply_node_maintenance(&mut self, at: u64, id: NodeId, on: bool) -> Decision {
+        let uptime_ms = self.uptime_ms();
+        let node = self.nodes.get_mut(&id).ok_or_else(|| no_node(id))?;
+        if node.maintenance_ms.is_some() == on {
+            return Ok(AdminResponse::Done);
+        }
+        node.maintenance_ms = on.then_some(at);
+        let name = node.name.clone();
+        if !on {
+            // A node or drive that is still starting gets the full `down_out` interval.
+            node.down_uptime_ms = uptime_ms;
+            let down = self.drives.iter_mut().filter(|(_, drive)| drive.node == id && drive.down.is_some());
+            for (drive, row) in down {
+                row.down_uptime_ms = uptime_ms;
+                self.dirty.insert(Key::Drive(*drive));
+            }
+        }
+        self.mark_dirty(Key::Node(id));
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::NodeMaintenance { name, on });
         Ok(AdminResponse::Done)
     }
 
@@ -547,6 +572,11 @@ impl MetaState {
     /// Returns whether the drive was removed from the cluster.
     pub fn was_removed(&self, drive: DriveId) -> bool {
         self.removed.contains_key(&drive)
+    }
+
+    /// Returns whether the node is in maintenance.
+    pub fn in_maintenance(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.maintenance_ms.is_some())
     }
 }
 

@@ -412,6 +412,7 @@ impl MetaState {
             added_ms: at,
             up_uptime_ms: self.uptime_ms(),
             flap_count: 0,
+            maintenance_ms: None,
         };
         self.nodes.insert(id, node);
         self.index.node_names.insert(name.clone(), id);

@@ -10,6 +10,7 @@ mod drive_usage;
 mod dry_run;
 mod flapping;
 mod health;
+mod maintenance;
 mod ok_to_stop;
 mod service;
 mod snapshots;
