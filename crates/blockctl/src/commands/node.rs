@@ -36,8 +36,9 @@ pub enum Command {
     },
     /// Check whether a node can be stopped without making data unavailable.
     ///
-    /// If it cannot, the command lists the affected volumes and exits with 1. Volumes that are attached on
-    /// the node are listed too, but do not affect the result.
+    /// The answer is no if a volume would block, if a replica that shares data with the node is still being
+    /// resynced, or if the metadata quorum needs the host's metad. The command then lists the reasons and exits
+    /// with 1. Volumes that are attached on the node are listed too, but do not affect the result.
     #[command(after_help = examples!("node ok-to-stop n3"))]
     OkToStop {
         /// Name or ID of the node.

@@ -164,6 +164,8 @@ pub struct StopImpactView {
     pub single_copy: Vec<String>,
     /// The volumes attached on the node. Their I/O pauses while its blockd is stopped.
     pub guests: Vec<String>,
+    /// The names and data network addresses of the other nodes in maintenance, which may stop at any moment.
+    pub in_maintenance: Vec<(String, String)>,
 }
 
 /// One effect that stopping a node would have on a volume.
@@ -188,6 +190,8 @@ pub enum ImpactKind {
     BelowMin,
     /// Writes are already blocked, and wait for the replica on this node to resync.
     ResyncInterrupted,
+    /// A replica on another node is about to restore the full number of copies.
+    ResyncPending,
 }
 impl ImpactKind {
     /// Describes the effect for an administrator.
@@ -198,6 +202,7 @@ impl ImpactKind {
                 "the other replicas may have lost unflushed writes: reads and writes would block"
             }
             ImpactKind::BelowMin => "fewer than min_in_sync replicas would remain: writes would block",
+            ImpactKind::ResyncPending => "a replica on another node is still being resynced",
             ImpactKind::ResyncInterrupted => {
                 "writes are already blocked until a replica on this node has resynced"
             }

@@ -335,7 +335,7 @@ impl ClusterService for ClusterRpc {
     async fn check_stop(&self, request: Request<v1::CheckStopRequest>) -> RpcResult<v1::StopCheck> {
         match self.execute(&[], AdminRequest::NodeOkToStop { node: request.into_inner().node }).await? {
             AdminResponse::StopImpact(view) => {
-                let metads = self.members.needed_at(&view.address);
+                let metads = self.members.needed_for(&view).await;
                 Ok(Response::new(convert::stop(*view, metads)))
             }
             other => Err(unexpected(&other)),

@@ -167,10 +167,25 @@ impl Members {
         (checks, survives)
     }
 
-    /// Returns the metads that share a machine with the node at `address` and that the quorum depends on.
-    pub fn needed_at(&self, address: &str) -> Vec<MetadId> {
+    /// Returns the metads that share a machine with the node to be stopped and that the quorum depends on.
+    ///
+    /// Each member is contacted now, because one that was stopped a moment ago is not reported as down yet.
+    pub async fn needed_for(&self, stop: &meta::view::StopImpactView) -> Vec<MetadId> {
         let metrics: Metrics = self.leadership.metrics();
-        quorum::needed_at(address, voter_sets(&metrics), &self.peers(&metrics))
+        let mut peers = self.peers(&metrics);
+        let mut calls = tokio::task::JoinSet::new();
+        for Peer { id, address, .. } in peers.values().cloned() {
+            let members = self.clone();
+            calls.spawn(async move { (id, members.verify(id, &address).await.is_ok()) });
+        }
+        let responses: BTreeMap<MetadId, bool> = calls.join_all().await.into_iter().collect();
+        for peer in peers.values_mut() {
+            let may_stop = stop.in_maintenance.iter().any(|(_, address)| quorum::is_on(peer, address));
+            if may_stop || !responses[&peer.id] {
+                peer.unresponsive = Some(Duration::ZERO);
+            }
+        }
+        quorum::needed_at(&stop.address, voter_sets(&metrics), &peers)
     }
 
     /// Returns the lag and responsiveness of each member. The values are meaningful only on the leader.

@@ -96,20 +96,23 @@ pub fn missing_without(
     ((rest.len() - missing.len()) * 2 <= rest.len()).then_some(missing)
 }
 
-/// Returns the metads on the same machine as the node at `address`, if the other metads have no majority
-/// without them.
+/// Returns whether the metad is on the same machine as the node at `address`.
 ///
 /// Machines are identified by the host part of their addresses. Loopback addresses are ignored, because
 /// processes on a development cluster are stopped individually.
+pub fn is_on(peer: &Peer, address: &str) -> bool {
+    let host = |a: &str| a.rsplit_once(':').map(|(host, _)| host.trim_matches(['[', ']']).to_owned());
+    host(address).is_some_and(|machine| !is_loopback(&machine) && host(&peer.address) == Some(machine))
+}
+
+/// Returns the metads on the same machine as the node at `address`, if the other metads have no majority
+/// without them.
 pub fn needed_at(
     address: &str,
     configs: &[BTreeSet<MetadId>],
     peers: &BTreeMap<MetadId, Peer>,
 ) -> Vec<MetadId> {
-    let host = |a: &str| a.rsplit_once(':').map(|(host, _)| host.trim_matches(['[', ']']).to_owned());
-    let Some(machine) = host(address).filter(|h| !is_loopback(h)) else { return Vec::new() };
-    let on_machine =
-        |id: &MetadId| peers.get(id).is_some_and(|p| host(&p.address).as_deref() == Some(&machine));
+    let on_machine = |id: &MetadId| peers.get(id).is_some_and(|peer| is_on(peer, address));
     let is_majority = |config: &BTreeSet<MetadId>| {
         let good = config
             .iter()

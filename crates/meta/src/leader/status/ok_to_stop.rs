@@ -1,8 +1,8 @@
 //! Decisions that depend on which replicas are usable right now: `node ok-to-stop` and `volume accept-loss`.
 //!
 //! A replica is usable if it is in-sync, its node has sent a recent heartbeat, its drive is serving, and it
-//! is not in doubt after a power failure. Missing information counts against a replica, so `ok-to-stop` errs
-//! on the side of "no".
+//! is not in doubt after a power failure. `ok-to-stop` errs on the side of "no": without a current report, a
+//! replica on another node counts as lost, and one on the node to be stopped counts as needed.
 
 use crate::api::command::Op;
 use crate::api::refusal::AdminRefusal;
@@ -24,6 +24,7 @@ impl Service {
         let impacts = affected.iter().flat_map(|b| self.branch_losses(state, *b, id, &drives)).collect();
         let single_copy = affected.into_iter().filter(|b| self.would_run_on_one_copy(state, *b, id));
         let guests = state.sessions_on(id).into_iter().filter(|b| state.branches()[b].guest().is_some());
+        let others = state.nodes().iter().filter(|(other, _)| **other != id && state.in_maintenance(**other));
         StopImpactView {
             node: id,
             name: node.name.clone(),
@@ -32,6 +33,7 @@ impl Service {
             impacts,
             single_copy: single_copy.map(|b| state.branch_name(b)).collect(),
             guests: guests.map(|b| state.branch_name(b)).collect(),
+            in_maintenance: others.map(|(_, other)| (other.name.clone(), other.address.clone())).collect(),
         }
     }
 
@@ -54,7 +56,10 @@ impl Service {
         id: NodeId,
         availability: Availability,
     ) -> usize {
-        let matching = config.members.iter().filter(|m| self.availability(state, branch, m) == availability);
+        let matching = config
+            .members
+            .iter()
+            .filter(|m| self.availability_for_stop(state, branch, m, id) == availability);
         matching.map(|m| m.location.node).filter(|node| *node != id).collect::<BTreeSet<_>>().len()
     }
 
@@ -133,7 +138,11 @@ impl Service {
         let here = |m: &&Member| m.location.node == id;
         let count = |availability| self.other_nodes_with(state, branch, config, id, availability);
         let is = |availability: Availability| {
-            config.members.iter().filter(here).any(|m| self.availability(state, branch, m) == availability)
+            config
+                .members
+                .iter()
+                .filter(here)
+                .any(|m| self.availability_for_stop(state, branch, m, id) == availability)
         };
         let (complete, in_doubt) = (count(Availability::Complete), count(Availability::InDoubt));
         let short = complete < usize::from(min);
@@ -141,7 +150,12 @@ impl Service {
             return match (complete, in_doubt) {
                 (0, 0) => Some(ImpactKind::Unavailable),
                 (0, _) => Some(ImpactKind::InDoubt),
-                _ => short.then_some(ImpactKind::BelowMin),
+                _ if short => Some(ImpactKind::BelowMin),
+                // A move adds a stale replica too, but the chunk then has all its copies.
+                _ if complete + 1 < usize::from(state.branches()[&branch].class.copies) => {
+                    (count(Availability::Resyncing) > 0).then_some(ImpactKind::ResyncPending)
+                }
+                _ => None,
             };
         }
         // If all replicas lost power, session recovery needs a response from every one of them.
@@ -150,6 +164,33 @@ impl Service {
         }
         (short && (is(Availability::Resyncing) || is(Availability::InDoubt)))
             .then_some(ImpactKind::ResyncInterrupted)
+    }
+
+    /// Returns what to assume about a replica when node `id` is about to be stopped.
+    fn availability_for_stop(
+        &self,
+        state: &MetaState,
+        branch: BranchId,
+        m: &Member,
+        id: NodeId,
+    ) -> Availability {
+        let (node, availability) = (m.location.node, self.availability(state, branch, m));
+        if node != id {
+            // A node that has just exited still has a recent heartbeat.
+            let stays = self.current_report(state, node).is_some()
+                && state
+                    .nodes()
+                    .get(&node)
+                    .is_some_and(|row| !row.is_stopped() && row.maintenance_ms.is_none());
+            return if stays { availability } else { Availability::Unreachable };
+        }
+        // A new leader has no heartbeats yet.
+        let may_serve = m.in_sync() && !state.drive_down(m.location.drive);
+        if availability == Availability::Unreachable && may_serve {
+            Availability::Complete
+        } else {
+            availability
+        }
     }
 
     fn availability(&self, state: &MetaState, branch: BranchId, m: &Member) -> Availability {

@@ -1,8 +1,9 @@
 //! `node ok-to-stop`, which reports how stopping a node would affect each volume, and `volume accept-impact`.
 
+use super::maintenance::set_maintenance;
 use crate::common::fleet::{Fleet, Purpose, drive};
 use meta::view::{ImpactKind, StopImpact, StopImpactView};
-use meta::{AdminRequest, AdminResponse, Class};
+use meta::{AdminRequest, AdminResponse, Class, ClassChange};
 use proto::control::MetaRequest;
 use proto::{BranchId, NodeId, Span};
 
@@ -70,6 +71,40 @@ fn only_one_of_three_replica_nodes_can_be_stopped() {
     fleet.until_healthy("v", 30);
     fleet.run(Span::secs(1));
     assert_eq!(impacts(&mut fleet, b), vec![]);
+}
+
+#[test]
+fn missing_or_outdated_reports_never_permit_a_stop() {
+    let (mut fleet, _) = Fleet::with_guest(3, 32);
+    fleet.change_leader();
+    assert_eq!(impacts(&mut fleet, 1), impact(ImpactKind::Unavailable), "the new leader has no heartbeats");
+    fleet.run(Span::secs(1));
+    assert_eq!(impacts(&mut fleet, 1), vec![]);
+    fleet.kill(2);
+    assert_eq!(impacts(&mut fleet, 1), impact(ImpactKind::BelowMin), "node 2 has only just exited");
+}
+
+#[test]
+fn another_node_in_maintenance_counts_as_stopped() {
+    let (mut fleet, _) = Fleet::with_guest(3, 32);
+    set_maintenance(&mut fleet, 2, true);
+    assert_eq!((impacts(&mut fleet, 2), impacts(&mut fleet, 3)), (vec![], impact(ImpactKind::BelowMin)));
+}
+
+#[test]
+fn the_resync_of_the_previous_node_must_finish_even_if_one_copy_is_enough() {
+    let (mut fleet, _) = Fleet::with_guest(3, 32);
+    let change = ClassChange { min_in_sync: Some(1), ..ClassChange::default() };
+    fleet.admin(AdminRequest::VolumeSet { name: "v".into(), change }).expect("the minimum is valid");
+    fleet.kill_until_down(2, 5);
+    fleet.run(Span::secs(2));
+    fleet.resync_stalled = true;
+    fleet.start(2);
+    fleet.run(Span::secs(2));
+    assert_eq!(impacts(&mut fleet, 3), impact(ImpactKind::ResyncPending));
+    fleet.resync_stalled = false;
+    fleet.until_healthy("v", 30);
+    assert_eq!(impacts(&mut fleet, 3), vec![]);
 }
 
 #[test]
