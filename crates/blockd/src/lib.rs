@@ -34,19 +34,11 @@ pub mod sys;
 pub mod tools;
 
 /// Version of this build.
-pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+pub const VERSION: &str = proto::compat::VERSION;
 
-/// Returns the text of `--version`: the build version and the supported disk format and protocol versions.
+/// Returns the text of `--version`: the build version and the supported feature levels.
 #[must_use]
 pub fn long_version() -> &'static str {
     static TEXT: std::sync::OnceLock<String> = std::sync::OnceLock::new();
-    let text = || {
-        format!(
-            "{VERSION}\ndisk format: {}\nprotocol: {}..={}",
-            store::format::superblock::VERSION,
-            proto::frame::PROTOCOL_VERSION_MIN,
-            proto::frame::PROTOCOL_VERSION,
-        )
-    };
-    TEXT.get_or_init(text)
+    TEXT.get_or_init(|| format!("{VERSION}\nfeature levels: {}", proto::compat::SUPPORTED))
 }

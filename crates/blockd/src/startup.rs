@@ -216,7 +216,9 @@ fn registration(config: &Config, data: &DataListener) -> RegisterRequest {
         data_address: data.address.to_string(),
         process: 0,
         drives: Vec::new(),
-        control_version: proto::control::CONTROL_VERSION,
+        version: crate::VERSION.into(),
+        level_min: proto::compat::SUPPORTED.min.0.into(),
+        level_max: proto::compat::SUPPORTED.max.0.into(),
     }
 }
 

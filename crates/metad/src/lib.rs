@@ -33,23 +33,15 @@ pub mod raft;
 mod rpc;
 mod server;
 mod state_dir;
+mod versions;
 mod watchdog;
 
 /// Version of this build.
-pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+pub const VERSION: &str = proto::compat::VERSION;
 
-/// Returns the text of `--version`: the build version and the supported database, command and protocol
-/// versions.
+/// Returns the text of `--version`: the build version and the supported feature levels.
+#[must_use]
 pub fn long_version() -> &'static str {
     static TEXT: std::sync::OnceLock<String> = std::sync::OnceLock::new();
-    let text = || {
-        format!(
-            "{VERSION}\ndatabase format: {}\ncommands: 1..={}\nprotocol: {}..={}",
-            raft::database::FORMAT,
-            meta::command::COMMAND_FORMAT,
-            proto::frame::PROTOCOL_VERSION_MIN,
-            proto::frame::PROTOCOL_VERSION,
-        )
-    };
-    TEXT.get_or_init(text)
+    TEXT.get_or_init(|| format!("{VERSION}\nfeature levels: {}", proto::compat::SUPPORTED))
 }

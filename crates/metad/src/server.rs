@@ -158,6 +158,7 @@ impl Metad {
         stop: impl Future<Output = ()> + Send + 'static,
     ) -> anyhow::Result<()> {
         tokio::spawn(crate::watchdog::feed(self.node.driver.clone(), self.raft.clone()));
+        tokio::spawn(crate::versions::run(self.node.driver.clone(), self.cluster.members.clone()));
         let (drained, drain) = tokio::sync::oneshot::channel();
         let (follow, driver) = (self.follow, self.node.driver.clone());
         let stop = async move {

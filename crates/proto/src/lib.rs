@@ -11,6 +11,7 @@
 //! - [`replication`] defines the state that sessions, drives and metad agree on.
 //! - [`wire`] is the data plane between nodes. Read [`message`] first.
 //! - [`control`] is the control plane between a node and metad.
+//! - [`compat`] lets the formats of both planes grow from release to release.
 //! - [`payload`], [`time`], [`collections`], [`text`] and [`exit`] are utilities.
 //!
 //! `docs/internals/protocol.md` specifies the encodings, and `docs/reference/glossary.md` defines the terms.
@@ -18,6 +19,7 @@
 #![warn(missing_docs)]
 
 pub mod collections;
+pub mod compat;
 pub mod control;
 pub mod exit;
 pub mod ids;

@@ -64,8 +64,9 @@ fn fix_checksums(bytes: &mut [u8]) {
     while let Some(Ok((mut header, rest))) = bytes.get(at..).map(RawHeader::read_from_prefix) {
         let body = header.body_len.get() as usize;
         let Some(text) = rest.get(..body) else { return };
-        // Upgrade old protocol versions, so that the corpus stays useful. Newer versions are still rejected.
-        header.protocol = header.protocol.get().max(PROTOCOL_VERSION).into();
+        if let Some(kind) = proto::frame::Kind::from_code(header.kind.get()) {
+            header.protocol = kind.level().0.into();
+        }
         header.body_checksum = crc32c::crc32c(text).into();
         header.checksum = crc32c::crc32c(&header.as_bytes()[CHECKSUMMED_FROM..]).into();
         bytes[at..at + size_of::<RawHeader>()].copy_from_slice(header.as_bytes());

@@ -92,9 +92,10 @@ pub const ERRORS: &[Entry] = entries! {
     /// only valid in its own cluster. `blockctl node add` prints the settings that a new node needs.
     E1108 "Node belongs to another cluster"
 
-    /// The two daemons use different versions of the control protocol. Install the same release of
-    /// both.
-    E1109 "blockd and metad versions are incompatible"
+    /// The daemon does not support the cluster's feature level. The level never falls, so a daemon cannot be
+    /// downgraded below it. A daemon that is too new needs the cluster to be upgraded to an intermediate
+    /// release first. See `docs/guides/upgrade.md`.
+    E1109 "Daemon is too old or too new for the cluster"
 
     /// `blockctl drive remove` or `blockctl node remove` removed this drive, and its data now lives on
     /// other drives. To use it again, reformat it with `blockctl drive add PATH --force=REASON`.
@@ -103,6 +104,10 @@ pub const ERRORS: &[Entry] = entries! {
     /// `blockctl node readmit` hands a node over to a reinstalled host, but another host is running as that
     /// node. Stop its blockd first, or give the new host another name.
     E1168 "Node to be readmitted is still running"
+
+    /// The request uses a feature of a new release, and the cluster's feature level has not risen yet.
+    /// `blockctl cluster versions` shows which daemons or which setting hold it back.
+    E1169 "Feature level is too low"
 
     /// A volume's size must be a multiple of 512 bytes between 4 KiB and 16 TiB. The error message gives
     /// the nearest valid size.

@@ -18,6 +18,10 @@ pub const HEALTH: &[Entry] = entries! {
     /// setting if you monitor the usage. `overcommit_percent=0` disables the check.
     CLUSTER_OVERCOMMITTED "Volumes are much larger than the drives"
 
+    /// The daemons have run different releases for more than an hour, so an upgrade is probably unfinished.
+    /// That is safe, but the new release's features stay off. `blockctl cluster versions` lists the daemons.
+    CLUSTER_VERSIONS_MIXED "Daemons run different releases"
+
     /// Some blocks are corrupt or unreadable. They are repaired automatically from other replicas, and
     /// guests are unaffected as long as one replica is intact. `blockctl events` reports blocks that
     /// are bad on every replica. If a drive keeps developing bad blocks, retire it with

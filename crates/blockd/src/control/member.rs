@@ -224,7 +224,7 @@ impl Member {
 
     /// Forwards the leader's watch stream to the shard, reconnecting whenever it ends. Never returns.
     pub async fn watch_loop(self: Arc<Self>) {
-        // Registration checks the protocol version. Before that, the updates might not be decodable.
+        // Registration checks the feature level. Before that, the updates might not be decodable.
         let mut registered = self.registered.subscribe();
         let _ = registered.wait_for(Option::is_some).await;
         loop {
@@ -247,7 +247,7 @@ impl Member {
     }
 
     fn forward_update(&self, bytes: &[u8]) {
-        match postcard::from_bytes::<WatchUpdate>(bytes) {
+        match proto::compat::decode::<WatchUpdate>(bytes) {
             Ok(update) => {
                 if let WatchUpdate::Nodes(nodes) = &update {
                     daemon::logging::set_node_names(

@@ -274,7 +274,7 @@ impl MetadClient {
         match response {
             Ok(a) => {
                 self.set_members(a.metad);
-                postcard::from_bytes(&a.response).unwrap_or_else(|error| {
+                proto::compat::decode(&a.response).unwrap_or_else(|error| {
                     tracing::error!(%error, "cannot decode a response from metad; check that the versions match");
                     MetaResponse::Unavailable
                 })

@@ -3,9 +3,10 @@
 use crate::api::stale::StalePlan;
 use crate::api::view::{
     ClusterView, DriveView, EventView, FoundView, JobView, NodeView, OrphanView, PolicyView, SnapshotView,
-    SpaceView, StopImpactView, TrashView, VolumeListEntry, VolumeView, WaitFor,
+    SpaceView, StopImpactView, TrashView, VersionsView, VolumeListEntry, VolumeView, WaitFor,
 };
 use crate::state::model::{Class, ClassChange, Quota};
+use proto::compat::Build;
 use proto::{BranchId, ClusterId, DriveId, Generation, JobId, NodeId, ProcessNumber, RequestId, VolumeId};
 use schedule::Retention;
 use serde::{Deserialize, Serialize};
@@ -41,6 +42,9 @@ pub enum AdminRequest {
     SettingSet { key: String, value: String },
     /// Returns the newest `limit` events whose number is greater than `after`, oldest first.
     Events { after: u64, limit: usize },
+    /// Returns the programs of all daemons, and raises the feature level if they allow it. The I/O layer has just
+    /// asked every metad for its program, and gives `None` for one that did not respond.
+    Versions { metads: BTreeMap<u64, Option<Build>> },
 
     // Nodes and drives.
     /// Adds a node.
@@ -53,6 +57,8 @@ pub enum AdminRequest {
     },
     /// Registers a blockd process of an existing node.
     NodeRegister { node: NodeId, zone: String, address: String, identity: u128, process: ProcessNumber },
+    /// Records the program of a blockd process that registers.
+    NodeBuild { node: NodeId, build: Build },
     /// Lists all nodes.
     NodeList,
     /// Returns one node.
@@ -319,4 +325,6 @@ pub enum AdminResponse {
     Found(Vec<FoundView>),
     /// The daemon that a token has enrolled.
     Enrolled(crate::access::Enrolled),
+    /// The feature level and the daemons' programs.
+    Versions(Box<VersionsView>),
 }

@@ -1,14 +1,15 @@
 //! The commands that are replicated through the Raft log.
 //!
-//! A command is encoded as one format version byte followed by postcard. A metad that cannot decode a command
+//! A command is encoded as the feature level that it needs, followed by postcard. A metad that cannot decode a command
 //! must stop, because skipping it would make its state diverge. Applying a command is deterministic: the
 //! proposer supplies the time and all random values.
 //!
-//! New [`Op`] variants go at the end of the enum and increase [`COMMAND_FORMAT`]. Each command is written in
-//! the oldest format that supports it, which allows rolling upgrades of metad.
+//! A released [`Op`] variant never changes its encoding or its effect. New variants go at the end of the enum, and
+//! get their level in [`Op::level`]. See `docs/internals/compatibility.md`.
 
 use crate::state::model::{Class, ClassChange, DownCause, Fill, PolicyId, Quota};
 use crate::state::settings::Setting;
+use proto::compat::{Build, FeatureLevel, SUPPORTED};
 use proto::control::{ChunkChange, Corruption, SessionKind, StoredReplica, VolumeRef};
 use proto::inventory::BranchInventory;
 use proto::{
@@ -18,9 +19,6 @@ use proto::{
 use schedule::{Retention, Schedule};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The newest command format that this build can decode.
-pub const COMMAND_FORMAT: u8 = 19;
 
 /// One entry of the Raft log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -216,7 +214,6 @@ pub enum Op {
     /// Reports that a drive has erased these garbage replicas.
     ReplicasDeleted { drive: DriveId, replicas: Vec<StoredReplica> },
 
-    // Format 2.
     /// Registers a blockd process of an existing node, and updates the node's address.
     NodeRegister {
         node: NodeId,
@@ -229,7 +226,7 @@ pub enum Op {
         process: ProcessNumber,
     },
 
-    // Format 3: snapshots. A command identifies a snapshot by (branch, generation), which is never reused,
+    // Snapshots. A command identifies a snapshot by (branch, generation), which is never reused,
     // and by the name that the proposer saw.
     /// Starts sealing snapshots. Several items form a group, which is sealed atomically.
     SnapshotCreate { items: Vec<SnapshotItem>, labels: BTreeMap<String, String>, protect_until_ms: u64 },
@@ -262,7 +259,7 @@ pub enum Op {
     /// Reports that a drive has durably stored the branch's retention list with this index.
     RetentionListAcked { drive: DriveId, branch: BranchId, index: CommitIndex },
 
-    // Format 4: clones.
+    // Clones.
     /// Takes the snapshot that a clone or rollback needs first. Without a name, the snapshot is hidden.
     ForkPoint {
         volume: VolumeId,
@@ -298,7 +295,7 @@ pub enum Op {
         safety: Option<Generation>,
     },
 
-    // Format 5: jobs.
+    // Jobs.
     /// Starts a job that makes a clone independent of its parent.
     Flatten {
         volume: VolumeId,
@@ -312,7 +309,7 @@ pub enum Op {
     /// Completes a flatten or consolidation: the session has verified that no retained view needs the parent.
     DetachParent { branch: BranchId, epoch: Epoch, job: JobId },
 
-    // Format 6: the trash.
+    // The trash.
     /// Moves a volume to the trash.
     VolumeTrash {
         volume: VolumeId,
@@ -327,7 +324,7 @@ pub enum Op {
     /// Erases a volume from the trash. `early` allows that before its retention has expired.
     VolumePurge { volume: VolumeId, early: bool },
 
-    // Format 7: policies.
+    // Policies.
     /// Creates a snapshot policy.
     PolicyCreate {
         name: String,
@@ -348,7 +345,7 @@ pub enum Op {
     /// Takes a policy's snapshot for a slot. Refused unless the slot is later than the last one run.
     PolicyRun { policy: PolicyId, item: SnapshotItem, slot_ms: u64 },
 
-    // Format 9: shrinking.
+    // Shrinking.
     /// Starts a job that shrinks a volume.
     VolumeShrink {
         volume: VolumeId,
@@ -362,11 +359,9 @@ pub enum Op {
     /// offset, and the job fails.
     Shrunk { branch: BranchId, epoch: Epoch, job: JobId, written: Option<u64> },
 
-    // Format 10.
     /// Reports that the session opens although unflushed writes may have been lost.
     UnflushedLost { branch: BranchId, epoch: Epoch },
 
-    // Format 11.
     /// Records that a drive's usage level has changed.
     DriveFill { drive: DriveId, expected_changes: u64, fill: Option<Fill>, percent: u8 },
     /// Starts a job that balances replicas across the drives.
@@ -403,7 +398,6 @@ pub enum Op {
         process: ProcessNumber,
     },
 
-    // Format 12.
     /// Allows the next sessions of these branches of a volume to open even if unflushed writes were lost in a
     /// power failure.
     LossAccept { volume: VolumeId, reason: String, branches: Vec<BranchId> },
@@ -417,7 +411,7 @@ pub enum Op {
     /// Records the drives whose replicas differed in the latest verification of a branch.
     Verified { branch: BranchId, differing: Vec<DriveId> },
 
-    // Format 16: live migration.
+    // Live migration.
     /// Permits node `to` to open a volume that is attached elsewhere, or revokes the permit if `to` is
     /// `None`. With `force`, the node takes the volume over.
     Migrate { volume: VolumeId, to: Option<NodeId>, force: Option<String> },
@@ -429,67 +423,36 @@ pub enum Op {
     Access(crate::access::AccessOp),
     /// Starts or ends the maintenance of a node.
     NodeMaintenance { node: NodeId, on: bool },
+
+    // Upgrades.
+    /// Records the program that a node runs. Refused if it does not support the cluster's feature level.
+    NodeBuild { node: NodeId, build: Build },
+    /// Raises the feature level, unless the level is held or a node's recorded program does not support it.
+    LevelRaise { to: FeatureLevel },
+
+    // New operations go above this one, which must stay last.
+    /// The operation that only the test version knows.
+    #[cfg(any(test, feature = "next-version"))]
+    NextVersion,
 }
 
 impl Op {
-    /// Returns the oldest command format that supports this operation with its current meaning.
-    fn format(&self) -> u8 {
-        match self {
-            Op::Flatten { .. } | Op::Consolidate { .. } | Op::JobCancel { .. } | Op::DetachParent { .. } => 5,
-            Op::NodeRegister { .. } => 2,
-            // These gained a field in the given format.
-            Op::VolumeDelete { .. } => 3,
-            Op::DriveMounted { .. } => 7,
-            Op::SnapshotCreate { .. }
-            | Op::Sealed { .. }
-            | Op::SealAbort { .. }
-            | Op::SnapshotDelete { .. }
-            | Op::SnapshotRename { .. }
-            | Op::SnapshotProtect { .. }
-            | Op::SnapshotLabel { .. }
-            | Op::RetentionListAcked { .. } => 3,
-            Op::ForkPoint { .. } | Op::ForkPointDrop { .. } => 4,
-            Op::VolumeTrash { .. } | Op::VolumeRestore { .. } | Op::VolumePurge { .. } => 6,
-            Op::PolicyCreate { .. }
-            | Op::PolicyDelete { .. }
-            | Op::PolicyAttach { .. }
-            | Op::PolicyDetach { .. }
-            | Op::QuotaSet { .. }
-            | Op::PolicyRun { .. } => 7,
-            Op::VolumeShrink { .. } | Op::Shrunk { .. } => 9,
-            Op::UnflushedLost { .. } => 10,
-            Op::SettingSet { setting: Setting::WarnPercent(_) | Setting::CriticalPercent(_) }
-            | Op::DriveFill { .. }
-            | Op::Balance
-            | Op::MoveFinished { .. } => 11,
-            Op::CorruptionReported { .. } | Op::SettingSet { setting: Setting::Scrub(_) } => 11,
-            // Since format 13, `Place` can reassign existing members, and `Adopt` always skips generations.
-            Op::Place { .. } | Op::Adopt { .. } => 13,
-            Op::Inventory { .. } | Op::NodeReadmit { .. } | Op::StaleAccept { .. } => 19,
-            Op::Discard { .. } | Op::DriveLost { .. } | Op::NodeRejoin { .. } => 11,
-            Op::LossAcceptanceExpired { .. } => 12,
-            // Since format 17 the command lists the branches.
-            Op::LossAccept { .. } => 17,
-            // Since format 12 the IDs of removed drives are remembered.
-            Op::DriveRemove { .. } | Op::NodeRemove { .. } => 12,
-            Op::AbortedSealFlushed { .. } => 14,
-            Op::Migrate { .. } | Op::HandOver { .. } => 16,
-            // Since format 15 these also open a session.
-            Op::VolumeCreate { .. } | Op::CloneCreate { .. } | Op::Rollback { .. } => 15,
-            _ => 1,
+    /// Returns the feature level that introduced this operation. The leader does not propose it at a lower level.
+    pub fn level(&self) -> FeatureLevel {
+        #[cfg(any(test, feature = "next-version"))]
+        if *self == Op::NextVersion {
+            return FeatureLevel::NEXT_VERSION;
         }
+        FeatureLevel::FIRST
     }
 }
 
 /// A log entry cannot be decoded. The metad must stop, because it cannot follow the log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// The format byte is 0 or newer than [`COMMAND_FORMAT`].
-    #[error("command has format {0}, but this metad supports formats up to {COMMAND_FORMAT}; upgrade metad")]
-    Format(u8),
-    /// The entry has no bytes.
-    #[error("empty command")]
-    Empty,
+    /// The command needs this feature level, which is too high.
+    #[error("command needs feature level {0}, but this metad supports levels {SUPPORTED}; upgrade metad")]
+    Level(FeatureLevel),
     /// The body is not a valid command.
     #[error("malformed or unknown command: {0}")]
     Malformed(#[from] postcard::Error),
@@ -501,18 +464,18 @@ pub enum DecodeError {
 impl Command {
     /// Encodes the command for the Raft log.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, vec![self.op.format()]).expect("writing to a vector does not fail")
+        postcard::to_stdvec(&(self.op.level(), self)).expect("writing to a vector does not fail")
     }
 
     /// Decodes a Raft log entry.
     ///
     /// # Errors
     ///
-    /// Fails if the entry is malformed or has a newer format. The caller must then stop.
+    /// Fails if the entry is malformed or needs a higher feature level. The caller must then stop.
     pub fn decode(bytes: &[u8]) -> Result<Command, DecodeError> {
-        let (&format, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
-        if format == 0 || format > COMMAND_FORMAT {
-            return Err(DecodeError::Format(format));
+        let (level, body) = postcard::take_from_bytes(bytes)?;
+        if level > SUPPORTED.max {
+            return Err(DecodeError::Level(level));
         }
         let (command, rest) = postcard::take_from_bytes(body)?;
         if rest.is_empty() { Ok(command) } else { Err(DecodeError::Trailing(rest.len())) }

@@ -4,6 +4,7 @@
 //! cause and a remedy. The texts are in `refusal_text.rs`, and `docs/reference/errors.md` lists the codes.
 
 use crate::api::validate::NameError;
+use proto::compat::{Build, FeatureLevel};
 use proto::{BranchId, ChunkIndex, ClusterId, DriveId, Epoch, NodeId, VolumeId, exit};
 use serde::{Deserialize, Serialize};
 
@@ -205,8 +206,10 @@ pub enum AdminRefusal {
     RestoreNameTaken { name: String, volume: VolumeId },
     /// `word` is the name of one volume in the trash, and the ID of the volume named `other`.
     AmbiguousTrashed { word: String, other: String },
-    /// blockd and metad use different versions of the control protocol.
-    ControlVersionMismatch { node_version: u32, metad_version: u32 },
+    /// A daemon is too old or too new for the cluster's feature level.
+    IncompatibleBuild { program: String, build: Build, level: FeatureLevel },
+    /// The request needs a higher feature level than the cluster has.
+    LevelTooLow { needed: FeatureLevel, level: FeatureLevel },
     /// A guest is attached. Unlike `Attached`, this cannot be overridden with force.
     InUse { name: String, node: NodeId, node_name: String, epoch: Epoch },
     /// A clone cannot shrink, because it inherits its parent's data beyond the new size too.
@@ -246,7 +249,8 @@ impl AdminRefusal {
             AdminRefusal::RolledBackDrive { .. } => 1106,
             AdminRefusal::NodeIdentityMismatch { .. } => 1107,
             AdminRefusal::ClusterMismatch { .. } => 1108,
-            AdminRefusal::ControlVersionMismatch { .. } => 1109,
+            AdminRefusal::IncompatibleBuild { .. } => 1109,
+            AdminRefusal::LevelTooLow { .. } => 1169,
             AdminRefusal::DriveRemoved { .. } => 1110,
             AdminRefusal::ReadmitWhileUp { .. } => 1168,
             AdminRefusal::SealBusy { .. } => 1401,
@@ -357,7 +361,8 @@ impl AdminRefusal {
             | AdminRefusal::TooFewDomains { .. }
             | AdminRefusal::TooFewUp { .. }
             | AdminRefusal::ClusterMismatch { .. }
-            | AdminRefusal::ControlVersionMismatch { .. } => exit::PRECONDITION,
+            | AdminRefusal::IncompatibleBuild { .. }
+            | AdminRefusal::LevelTooLow { .. } => exit::PRECONDITION,
             AdminRefusal::PlacementOutdated
             | AdminRefusal::SealAborted { .. }
             | AdminRefusal::GroupNotReady { .. } => exit::FAILURE,

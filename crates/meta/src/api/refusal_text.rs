@@ -127,14 +127,11 @@ impl AdminRefusal {
             AdminRefusal::AmbiguousTrashed { word, .. } => {
                 format!("\"{word}\" matches two volumes in the trash")
             }
-            AdminRefusal::ControlVersionMismatch { node_version: 0, metad_version } => {
-                format!("This blockd reports no control protocol version; metad uses version {metad_version}")
+            AdminRefusal::IncompatibleBuild { program, build, level } => {
+                let age = if build.levels.max < *level { "old" } else { "new" };
+                format!("{program} {} is too {age} for this cluster", build.version)
             }
-            AdminRefusal::ControlVersionMismatch { node_version, metad_version } => {
-                format!(
-                    "This blockd uses control protocol version {node_version}; metad uses version {metad_version}"
-                )
-            }
+            AdminRefusal::LevelTooLow { needed, .. } => format!("The request needs feature level {needed}"),
             AdminRefusal::BadSize { size, .. } => format!("Invalid volume size: {size} bytes"),
             AdminRefusal::BadChunkSize { .. } => "Invalid chunk size".into(),
             AdminRefusal::Attached { name, node_name, epoch, .. }
@@ -296,9 +293,10 @@ impl AdminRefusal {
             AdminRefusal::AmbiguousTrashed { word, other } => {
                 format!("{word} is the name of one volume and the ID of volume {other}")
             }
-            AdminRefusal::ControlVersionMismatch { .. } => {
-                "blockd and metad must use the same protocol version".into()
+            AdminRefusal::IncompatibleBuild { build, level, .. } => {
+                format!("it supports feature levels {}, and the cluster is at level {level}", build.levels)
             }
+            AdminRefusal::LevelTooLow { level, .. } => format!("the cluster is at level {level}"),
             AdminRefusal::BadSize { .. } => {
                 "the size must be a multiple of 512 bytes between 4 KiB and 16 TiB".into()
             }
@@ -493,12 +491,10 @@ impl AdminRefusal {
                 format!("blockctl volume show {name}")
             }
             AdminRefusal::JobFinished { .. } => "blockctl job list".into(),
-            AdminRefusal::ControlVersionMismatch { node_version, metad_version }
-                if node_version > metad_version =>
-            {
-                "upgrade metad".into()
+            AdminRefusal::IncompatibleBuild { .. } => {
+                "install the release that the other hosts run; blockctl cluster versions shows it".into()
             }
-            AdminRefusal::ControlVersionMismatch { .. } => "upgrade blockd on this node".into(),
+            AdminRefusal::LevelTooLow { .. } => "finish the upgrade; see blockctl cluster versions".into(),
             AdminRefusal::BadSize { nearest, .. } => format!("the nearest valid size is {nearest} bytes"),
             AdminRefusal::BadChunkSize { .. } => {
                 "omit the option; the default of 256 MiB suits most volumes".into()

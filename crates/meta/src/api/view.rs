@@ -5,6 +5,7 @@
 
 use crate::state::event::Severity;
 use crate::state::model::{Class, MigrationPermit, Phase, Quota};
+use proto::compat::{Build, FeatureLevel};
 use proto::control::health::FileSystemSpace;
 use proto::control::{SessionKind, SessionState};
 use proto::text::format_size;
@@ -110,6 +111,32 @@ pub struct ClusterView {
     pub resync_left: u64,
     /// The combined resync rate in bytes per second.
     pub resync_rate: u64,
+}
+
+/// The output of `cluster versions`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct VersionsView {
+    /// The cluster's feature level.
+    pub level: FeatureLevel,
+    /// Whether the setting `hold_level` is on.
+    pub hold: bool,
+    /// The highest level that all daemons with a known program support.
+    pub supported: FeatureLevel,
+    /// All metads, and all nodes that have ever registered.
+    pub daemons: Vec<DaemonView>,
+}
+
+/// The program of one daemon.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DaemonView {
+    /// `blockd` or `metad`.
+    pub kind: String,
+    /// The node's name, or the metad's ID.
+    pub name: String,
+    /// Whether the daemon is running and reachable.
+    pub up: bool,
+    /// Its program. For a node that is down, this is the last one that it ran.
+    pub build: Option<Build>,
 }
 
 /// The status of a node.

@@ -272,6 +272,13 @@ impl Service {
             AdminRequest::NodeRegister { node, zone, address, identity, process } => {
                 command(Op::NodeRegister { node, zone, address, identity, process })
             }
+            AdminRequest::NodeBuild { node, build } => match state.nodes().get(&node) {
+                Some(row) if row.build.as_ref() == Some(&build) => Ok(Decided::Answer(AdminResponse::Done)),
+                _ => command(Op::NodeBuild { node, build }),
+            },
+            AdminRequest::Versions { metads } => {
+                Ok(Decided::Answer(AdminResponse::Versions(Box::new(self.survey_versions(state, metads)))))
+            }
             AdminRequest::NodeDrain { .. }
             | AdminRequest::NodeRemove { .. }
             | AdminRequest::NodeMaintenance { .. }

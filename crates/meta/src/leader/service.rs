@@ -34,6 +34,7 @@ use crate::leader::verify::Verifications;
 use crate::leader::watch::Watch;
 use crate::state::MetaState;
 use crate::state::model::PolicyId;
+use proto::compat::FeatureLevel;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
@@ -180,6 +181,8 @@ pub struct Service {
     pub(crate) since: Time,
     pub(crate) now: Time,
     pub(crate) wall_ms: u64,
+    /// The cluster's feature level as of the current event.
+    level: Option<FeatureLevel>,
     next_proposal: u64,
     pending: BTreeMap<Proposal, Waiter>,
     /// Internal proposals in flight. At most one is in flight for each key.
@@ -229,6 +232,8 @@ pub(crate) enum ProposalKey {
     Balance,
     /// The periodic commit of the uptime.
     Tick,
+    /// A raise of the feature level.
+    Level,
 }
 
 impl Service {
@@ -248,6 +253,7 @@ impl Service {
         let before = self.now;
         self.now = self.now.max(now);
         self.wall_ms = wall_ms;
+        self.level = state.header().level;
         self.uptime.observe(self.now, state, self.leader);
         self.notice_own_stall(state, before);
         match event {
@@ -362,10 +368,24 @@ impl Service {
 
     // Proposals.
 
+    /// Refuses an operation above the cluster's feature level, because an older metad could not apply it.
+    fn check_level(&self, op: &Op) -> Result<(), AdminRefusal> {
+        let (needed, level) = (op.level(), self.level.unwrap_or(FeatureLevel::FIRST));
+        if needed > level { Err(AdminRefusal::LevelTooLow { needed, level }) } else { Ok(()) }
+    }
+
     fn submit(&mut self, waiter: Waiter, request: Option<RequestId>, op: Op) -> Proposal {
         self.next_proposal += 1;
         let proposal = Proposal(self.next_proposal);
         self.pending.insert(proposal, waiter);
+        if let Err(refusal) = self.check_level(&op) {
+            if let Waiter::Admin(token) = waiter {
+                self.pending.remove(&proposal);
+                self.respond_to_admin(token, Err(refusal));
+            }
+            self.failed(proposal);
+            return proposal;
+        }
         let caller = match waiter {
             Waiter::Admin(token) => self.callers.get(&token).cloned(),
             _ => None,
@@ -396,9 +416,9 @@ impl Service {
         self.submit(Waiter::Admin(token), request, op)
     }
     /// Proposes a command on the leader's own initiative. Returns false, without proposing, if a command with
-    /// the same key is in flight.
+    /// the same key is in flight or the feature level is too low.
     pub(crate) fn propose_internal(&mut self, key: ProposalKey, op: Op) -> bool {
-        if self.is_in_flight(key) {
+        if self.is_in_flight(key) || self.check_level(&op).is_err() {
             return false;
         }
         let proposal = self.submit(Waiter::Internal, None, op);

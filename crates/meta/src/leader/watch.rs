@@ -158,6 +158,7 @@ impl Service {
         if changed.settings {
             for node in self.watch.watchers.keys().copied().collect::<Vec<_>>() {
                 self.notify(node, WatchUpdate::FullThreshold { percent: state.settings().full() });
+                self.send_level(state, node);
             }
         }
         // Send opened sessions before assignments. A node that sees an assignment without a session requests
@@ -208,6 +209,12 @@ impl Service {
             && !self.watch.needs_full_state.contains(&session.node);
         if let Some(attached) = state.attached(branch, true).filter(|_| watching) {
             self.notify(session.node, WatchUpdate::SessionCreated(Box::new(attached)));
+        }
+    }
+
+    fn send_level(&mut self, state: &MetaState, node: NodeId) {
+        if let Some(level) = state.header().level {
+            self.notify(node, WatchUpdate::FeatureLevel(level));
         }
     }
 
@@ -289,6 +296,7 @@ impl Service {
     fn send_full_state(&mut self, state: &MetaState, node: NodeId) {
         self.notify(node, WatchUpdate::Nodes(summaries(state)));
         self.notify(node, WatchUpdate::Down(state.drives_down()));
+        self.send_level(state, node);
         self.notify(node, WatchUpdate::Assigned(state.assigned_to(node)));
         self.send_scrub_period(state, node);
         for branch in state.sessions_on(node) {

@@ -9,6 +9,7 @@ use crate::state::clock::JUMP_HOLD_MS;
 use crate::state::model::{DownCause, Fill};
 use crate::state::rows::Key;
 use crate::state::settings::format_ms;
+use proto::compat::FeatureLevel;
 use proto::control::{ChangeCause, SessionKind};
 use proto::text::{format_date, format_size};
 use proto::{BranchId, DriveId, Epoch};
@@ -46,6 +47,7 @@ pub enum Severity {
 /// administrator's reason. Variants are stored by position, so new ones go at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the `Display` implementation describes each variant")]
+#[rustfmt::skip]
 pub enum EventKind {
     ClusterCreated { name: String },
     SettingChanged { key: String, value: String },
@@ -111,16 +113,24 @@ pub enum EventKind {
     HandedOver { name: String, from: String, to: String },
     Access(crate::access::AccessEvent),
     NodeMaintenance { name: String, on: bool },
+    LevelRaised { from: FeatureLevel, to: FeatureLevel },
+    // New events go above this one, which must stay last.
+    #[cfg(any(test, feature = "next-version"))]
+    NextVersion,
 }
 
 impl EventKind {
     /// Returns the name of the variant, which clients use to filter events.
+    #[allow(clippy::too_many_lines, reason = "one match arm per event kind")]
     pub fn name(&self) -> &'static str {
         match self {
             EventKind::Access(event) => event.name(),
             EventKind::ClusterCreated { .. } => "ClusterCreated",
             EventKind::SettingChanged { .. } => "SettingChanged",
             EventKind::ClockJumped { .. } => "ClockJumped",
+            EventKind::LevelRaised { .. } => "LevelRaised",
+            #[cfg(any(test, feature = "next-version"))]
+            EventKind::NextVersion => "NextVersion",
             EventKind::NodeAdded { .. } => "NodeAdded",
             EventKind::NodeRemoved { .. } => "NodeRemoved",
             EventKind::NodeReadmitted { .. } => "NodeReadmitted",
@@ -232,6 +242,11 @@ impl fmt::Display for EventKind {
                 if to_ms > from_ms { ", or no metad ran in between" } else { "" },
                 format_ms(JUMP_HOLD_MS)
             ),
+            EventKind::LevelRaised { from, to } => write!(f, "Raised the feature level from {from} to {to}"),
+            #[cfg(any(test, feature = "next-version"))]
+            EventKind::NextVersion => {
+                write!(f, "Applied the test command of feature level {}", FeatureLevel::NEXT_VERSION)
+            }
             EventKind::NodeAdded { name } => write!(f, "Added node {name}"),
             EventKind::NodeRemoved { name } => write!(f, "Removed node {name}"),
             EventKind::NodeReadmitted { name } => {

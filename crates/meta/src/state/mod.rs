@@ -28,6 +28,7 @@ pub mod rows;
 pub mod settings;
 mod stale;
 pub(crate) mod survey;
+mod versions;
 
 use crate::api::answer::Outcome;
 use crate::api::command::Command;

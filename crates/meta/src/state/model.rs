@@ -5,6 +5,7 @@
 //! in `uptime_ms` are values of [`MetaState::uptime_ms`](crate::MetaState::uptime_ms).
 
 use crate::state::clock::ClusterClock;
+use proto::compat::{Build, FeatureLevel};
 use proto::control::{SessionKind, SessionSettings};
 use proto::limits::{COPIES_DEFAULT, min_in_sync_default};
 use proto::{
@@ -18,6 +19,9 @@ use std::collections::BTreeMap;
 /// The cluster identity and all ID counters. This single row is rewritten by every command.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Header {
+    /// The cluster's feature level, or `None` until the first leader has chosen it. It comes first, so that a metad
+    /// of any release can read it.
+    pub level: Option<FeatureLevel>,
     /// Index of the last applied Raft log entry.
     pub applied: LogIndex,
     /// `None` until the cluster is initialized.
@@ -46,6 +50,9 @@ pub struct Header {
     pub last_job: u64,
     /// The last policy ID allocated.
     pub last_policy: u64,
+    /// When the test version's command was applied. New fields go above this one, which must stay last.
+    #[cfg(any(test, feature = "next-version"))]
+    pub next_version_ms: Option<u64>,
 }
 
 /// The identity of the cluster, fixed by `cluster init`.
@@ -103,6 +110,8 @@ pub struct Node {
     pub flap_count: u8,
     /// Since when the node has been in maintenance. Its replicas are then not rebuilt, however long it is down.
     pub maintenance_ms: Option<u64>,
+    /// The program with which the node last registered.
+    pub build: Option<Build>,
 }
 
 impl Node {

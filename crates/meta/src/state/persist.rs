@@ -9,7 +9,7 @@ use crate::state::chunks::Chunks;
 use crate::state::index::{self, Index};
 use crate::state::model::{JobState, PolicyId, SnapshotState, Volume};
 use crate::state::rows::{Key, LoadError, Row, Table};
-use proto::{BranchId, DriveId, VolumeId};
+use proto::{BranchId, DriveId, VolumeId, compat};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
@@ -94,6 +94,9 @@ impl MetaState {
         for row in rows {
             let refused = || LoadError::Row { table: row.table, key: row.key.clone() };
             let key = Key::parse(row.table, &row.key).ok_or_else(refused)?;
+            if row.table == Table::Header {
+                check_level(&row.value)?;
+            }
             if row.table == Table::Chunks {
                 pages.push((key, row.value));
             } else {
@@ -323,7 +326,7 @@ impl MetaState {
     }
 }
 
-/// The version byte that starts every row. Chunk pages have their own.
+/// The byte that starts every row. Chunk pages have their own. It stays the same when a row gains optional fields.
 const ROW_FORMAT: u8 = 9;
 
 fn encode<T: Serialize>(value: &T) -> Arc<[u8]> {
@@ -331,6 +334,14 @@ fn encode<T: Serialize>(value: &T) -> Arc<[u8]> {
 }
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let (&format, body) = bytes.split_first()?;
-    let (value, rest) = postcard::take_from_bytes(body).ok()?;
-    (format == ROW_FORMAT && rest.is_empty()).then_some(value)
+    compat::decode(body).ok().filter(|_| format == ROW_FORMAT)
+}
+
+/// Checks the feature level at the start of the header row. It explains why other rows could not be decoded.
+fn check_level(header: &[u8]) -> Result<(), LoadError> {
+    let level = header.strip_prefix(&[ROW_FORMAT]).and_then(|body| postcard::from_bytes(body).ok());
+    match level {
+        Some(Some(level)) if !compat::SUPPORTED.contains(level) => Err(LoadError::Level(level)),
+        _ => Ok(()),
+    }
 }

@@ -5,6 +5,7 @@
 
 use crate::state::chunks::PAGE_CHUNKS;
 use crate::state::model::PolicyId;
+use proto::compat::{FeatureLevel, SUPPORTED};
 use proto::{BranchId, ChunkIndex, DriveId, Generation, JobId, NodeId, RequestId, VolumeId};
 use std::sync::Arc;
 
@@ -118,6 +119,12 @@ pub struct KeyChange {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
 pub enum LoadError {
+    /// This build does not support the feature level of the metadata.
+    #[error(
+        "the metadata has feature level {0}, but this metad supports levels {SUPPORTED}. Install a release that \
+         supports level {0} (docs/guides/upgrade.md)"
+    )]
+    Level(FeatureLevel),
     /// A key or value cannot be decoded.
     #[error("cannot decode a row of table {table:?} (key {key:02x?})")]
     Row { table: Table, key: Vec<u8> },

@@ -31,6 +31,8 @@ pub struct Settings {
     pub auto_balance: bool,
     /// The provisioned space, in percent of the capacity, above which a health warning is raised. 0 disables it.
     pub overcommit_percent: u64,
+    /// Whether the feature level stays where it is, so that the daemons can still be downgraded.
+    pub hold_level: bool,
 }
 impl Default for Settings {
     fn default() -> Settings {
@@ -44,6 +46,7 @@ impl Default for Settings {
             scrub_ms: SCRUB_DEFAULT.as_millis(),
             auto_balance: true,
             overcommit_percent: 400,
+            hold_level: false,
         }
     }
 }
@@ -59,7 +62,6 @@ pub enum Setting {
     FullPercent(u64),
     /// See [`Settings::trash_ms`].
     Trash(u64),
-    // The following need command format 11.
     /// See [`Settings::warn_percent`].
     WarnPercent(u64),
     /// See [`Settings::critical_percent`].
@@ -70,11 +72,14 @@ pub enum Setting {
     AutoBalance(bool),
     /// See [`Settings::overcommit_percent`].
     OvercommitPercent(u64),
+    /// See [`Settings::hold_level`].
+    HoldLevel(bool),
 }
 
 const MS_PER_DAY: u64 = 86_400_000;
-/// The key of the only setting that is a switch.
+/// The keys of the settings that are switches.
 const AUTO_BALANCE: &str = "auto_balance";
+const HOLD_LEVEL: &str = "hold_level";
 /// For each numeric setting: its key, minimum, maximum, and whether it is a duration (in ms) or a percentage.
 const LIMITS: &[(&str, u64, u64, bool)] = &[
     ("down_out", 5_000, 30 * MS_PER_DAY, true),
@@ -98,14 +103,16 @@ impl Setting {
     /// Refuses an unknown key, or a value that is malformed or out of range. The refusal lists what is
     /// allowed.
     pub fn parse(key: &str, value: &str) -> Result<Setting, AdminRefusal> {
-        if key == AUTO_BALANCE {
+        if key == AUTO_BALANCE || key == HOLD_LEVEL {
             return match value {
+                "on" | "off" if key == HOLD_LEVEL => Ok(Setting::HoldLevel(value == "on")),
                 "on" | "off" => Ok(Setting::AutoBalance(value == "on")),
                 _ => Err(AdminRefusal::BadSwitch { key: key.to_owned(), value: value.to_owned() }),
             };
         }
         let Some(&(name, low, high, duration)) = LIMITS.iter().find(|t| t.0 == key) else {
-            let known = LIMITS.iter().map(|t| t.0).chain([AUTO_BALANCE]).map(str::to_owned).collect();
+            let known =
+                LIMITS.iter().map(|t| t.0).chain([AUTO_BALANCE, HOLD_LEVEL]).map(str::to_owned).collect();
             return Err(AdminRefusal::UnknownSetting { key: key.to_owned(), known });
         };
         let number = if duration { parse_ms(value) } else { value.trim_end_matches('%').parse().ok() };
@@ -140,6 +147,7 @@ impl Setting {
             Setting::CriticalPercent(_) => "critical_percent",
             Setting::Scrub(_) => "scrub",
             Setting::AutoBalance(_) => AUTO_BALANCE,
+            Setting::HoldLevel(_) => HOLD_LEVEL,
             Setting::OvercommitPercent(_) => "overcommit_percent",
         }
     }
@@ -153,7 +161,7 @@ impl Setting {
             | Setting::WarnPercent(n)
             | Setting::CriticalPercent(n)
             | Setting::OvercommitPercent(n) => n.to_string(),
-            Setting::AutoBalance(on) => if on { "on" } else { "off" }.to_owned(),
+            Setting::AutoBalance(on) | Setting::HoldLevel(on) => if on { "on" } else { "off" }.to_owned(),
         }
     }
 }
@@ -178,6 +186,7 @@ impl Settings {
             Setting::CriticalPercent(n) => self.critical_percent = n,
             Setting::Scrub(n) => self.scrub_ms = n,
             Setting::AutoBalance(on) => self.auto_balance = on,
+            Setting::HoldLevel(on) => self.hold_level = on,
             Setting::OvercommitPercent(n) => self.overcommit_percent = n,
         }
         Ok(())
@@ -194,6 +203,7 @@ impl Settings {
             Setting::Scrub(self.scrub_ms),
             Setting::AutoBalance(self.auto_balance),
             Setting::OvercommitPercent(self.overcommit_percent),
+            Setting::HoldLevel(self.hold_level),
         ]
     }
     /// Returns the usage level of a drive that is `percent` full. A drive keeps its `previous` level down to

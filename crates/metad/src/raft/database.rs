@@ -35,8 +35,9 @@ const APPLIED: &str = "applied";
 const MEMBERSHIP: &str = "membership";
 const FORMAT_KEY: &str = "format";
 
-/// Format version of the tables, keys and rows. A database without a stored version has format 1.
-pub(crate) const FORMAT: u32 = 6;
+/// Format version of the redb tables. New rows and fields depend on the feature level instead, and do not change it.
+/// A database without a stored version has format 1.
+const FORMAT: u32 = 6;
 
 /// How long to wait for the previous owner to close the file.
 const OPEN_WAIT: Duration = Duration::from_secs(10);

@@ -325,6 +325,14 @@ impl ClusterService for ClusterRpc {
         self.perform(&args.request_id, AdminRequest::NodeReadmit { node: args.node }).await
     }
 
+    async fn list_versions(&self, _: Request<v1::ListVersionsRequest>) -> RpcResult<v1::Versions> {
+        self.leadership.check()?;
+        match self.execute(&[], crate::versions::survey(&self.members).await).await? {
+            AdminResponse::Versions(view) => Ok(Response::new(crate::versions::convert(*view))),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     async fn set_maintenance(&self, request: Request<v1::SetMaintenanceRequest>) -> RpcResult<v1::Node> {
         let args = request.into_inner();
         let op = AdminRequest::NodeMaintenance { node: args.node.clone(), on: args.on };

@@ -16,6 +16,7 @@ use api::v1::{ErrorDetail, HealthCheck, MetadInfo, MetadMember, MetadRequest};
 use meta::access::{AccessEvent, AccessOp, AccessRefusal};
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers, ServerState};
+use proto::compat::SUPPORTED;
 use proto::exit;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -145,7 +146,9 @@ impl Members {
             applied: metrics.last_applied.map_or(0, |l| l.index),
             snapshot: metrics.snapshot.map_or(0, |l| l.index),
             members,
-            version: env!("CARGO_PKG_VERSION").into(),
+            version: crate::VERSION.into(),
+            level_min: SUPPORTED.min.0.into(),
+            level_max: SUPPORTED.max.0.into(),
         }
     }
 
@@ -173,19 +176,37 @@ impl Members {
     pub async fn needed_for(&self, stop: &meta::view::StopImpactView) -> Vec<MetadId> {
         let metrics: Metrics = self.leadership.metrics();
         let mut peers = self.peers(&metrics);
-        let mut calls = tokio::task::JoinSet::new();
-        for Peer { id, address, .. } in peers.values().cloned() {
-            let members = self.clone();
-            calls.spawn(async move { (id, members.verify(id, &address).await.is_ok()) });
-        }
-        let responses: BTreeMap<MetadId, bool> = calls.join_all().await.into_iter().collect();
+        let responses =
+            self.contact(peers.values().map(|peer| (peer.id, peer.address.clone())).collect()).await;
         for peer in peers.values_mut() {
             let may_stop = stop.in_maintenance.iter().any(|(_, address)| quorum::is_on(peer, address));
-            if may_stop || !responses[&peer.id] {
+            if may_stop || responses[&peer.id].is_none() {
                 peer.unresponsive = Some(Duration::ZERO);
             }
         }
         quorum::needed_at(&stop.address, voter_sets(&metrics), &peers)
+    }
+
+    /// Asks the metads at these addresses about themselves. The result is `None` for one that does not respond.
+    pub async fn contact(
+        &self,
+        addresses: BTreeMap<MetadId, String>,
+    ) -> BTreeMap<MetadId, Option<MetadInfo>> {
+        let mut calls = tokio::task::JoinSet::new();
+        for (id, address) in addresses {
+            let members = self.clone();
+            calls.spawn(async move {
+                (
+                    id,
+                    if id == members.id {
+                        Some(members.show())
+                    } else {
+                        members.verify(id, &address).await.ok()
+                    },
+                )
+            });
+        }
+        calls.join_all().await.into_iter().collect()
     }
 
     /// Returns the lag and responsiveness of each member. The values are meaningful only on the leader.

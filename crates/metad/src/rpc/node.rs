@@ -10,7 +10,8 @@ use api::v1::{
     WatchRequest,
 };
 use meta::{AdminRefusal, AdminRequest, AdminResponse};
-use proto::control::{CONTROL_VERSION, MetaRequest, MetaResponse};
+use proto::compat::{self, Build};
+use proto::control::{MetaRequest, MetaResponse};
 use proto::{BranchId, ClusterId, DriveId, Epoch, NodeId, ProcessNumber};
 use std::pin::Pin;
 use tokio_stream::wrappers::ReceiverStream;
@@ -158,12 +159,6 @@ impl NodeService for NodeRpc {
         request: Request<RegisterRequest>,
     ) -> Result<Response<RegisterResponse>, Status> {
         let request = request.into_inner();
-        if request.control_version != CONTROL_VERSION {
-            return Err(refused(&AdminRefusal::ControlVersionMismatch {
-                node_version: request.control_version,
-                metad_version: CONTROL_VERSION,
-            }));
-        }
         self.leadership.confirm().await?;
         let cluster =
             self.driver.read(|s| s.header().cluster.as_ref().map(|c| c.id)).await.map_err(shutting_down)?;
@@ -176,7 +171,11 @@ impl NodeService for NodeRpc {
                 cluster,
             }));
         }
+        let build = Build::reported(&request.version, request.level_min, request.level_max);
+        let admitted = self.driver.read(move |state| state.admit_build("blockd", &build).map(|()| build));
+        let build = admitted.await.map_err(shutting_down)?.map_err(|refusal| refused(&refusal))?;
         let node = self.register_node(&request).await?;
+        self.admin(AdminRequest::NodeBuild { node, build }).await?;
         for drive in &request.drives {
             let id = DriveId(drive.drive);
             // Skip a removed drive. The node learns of the removal when it asks metad to confirm the mount.
@@ -209,7 +208,7 @@ impl NodeService for NodeRpc {
 
     async fn call(&self, request: Request<NodeRequest>) -> Result<Response<NodeResponse>, Status> {
         let call = request.into_inner();
-        let request: MetaRequest = postcard::from_bytes(&call.request)
+        let request: MetaRequest = compat::decode(&call.request)
             .map_err(|e| Status::invalid_argument(format!("malformed request: {e}")))?;
         if is_read(&request) {
             self.leadership.confirm().await?;

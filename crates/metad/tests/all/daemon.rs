@@ -129,12 +129,10 @@ fn log_file_is_rotated_at_its_size_limit() {
 }
 
 #[test]
-fn version_lists_formats_and_errors_have_no_backtrace() {
+fn version_lists_levels_and_errors_have_no_backtrace() {
     let output = Command::new(METAD).arg("--version").output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    for word in ["database format: 6", "commands: 1..=", "protocol: "] {
-        assert!(text.contains(word), "{text}");
-    }
+    assert!(text.contains("feature levels: 1..="), "{text}");
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("metad.toml");
     std::fs::write(&path, "id = 1\nadress = 'x'").unwrap();

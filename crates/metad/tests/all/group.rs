@@ -287,12 +287,17 @@ async fn registration_requires_the_nodes_own_id_cluster_and_version() {
         name: "a".into(),
         data_address: "127.0.0.1:11".into(),
         process: 1,
-        control_version: proto::control::CONTROL_VERSION,
+        level_min: 1,
+        level_max: proto::compat::SUPPORTED.max.0.into(),
         ..Default::default()
     };
     assert_eq!(node.register(own.clone()).await.unwrap().into_inner().node, 1);
     let moved = v1::RegisterRequest { data_address: "127.0.0.1:12".into(), ..own };
-    assert_eq!(code(node.register(v1::RegisterRequest { control_version: 0, ..moved.clone() }).await), 1109);
+    let too_new = v1::RegisterRequest { level_min: 99, level_max: 99, ..moved.clone() };
+    m1.local().list_versions(v1::ListVersionsRequest {}).await.unwrap();
+    // The survey has proposed the first level, and a later command shows that it is committed.
+    add_node(&[&m1], "later").await;
+    assert_eq!(code(node.register(too_new).await), 1109);
     assert_eq!(
         code(node.register(v1::RegisterRequest { cluster: vec![3; 16], ..moved.clone() }).await),
         1108

@@ -60,6 +60,7 @@ impl Node {
         let me = self.params.node;
         match update {
             WatchUpdate::Nodes(nodes) => self.links.set_nodes(now, &nodes),
+            WatchUpdate::FeatureLevel(level) => self.links.set_level(level),
 
             WatchUpdate::Assigned(branches) => attachments.set_assignments(now, &branches),
             WatchUpdate::SessionCreated(attached) => {

@@ -349,6 +349,11 @@ impl Node {
 
 /// Read-only status, for the admin socket, the simulator's checkers and tests.
 impl Node {
+    /// Returns the feature level up to which this node may use frames, control messages and disk features.
+    pub fn feature_level(&self) -> proto::compat::FeatureLevel {
+        self.links.level()
+    }
+
     /// Describes every drive that was added, including failed and closed ones.
     pub fn drive_views(&self) -> Vec<DriveView> {
         self.drives.views()

@@ -25,6 +25,8 @@ impl Node {
                 Incoming::Reply { peer, frame } => self.on_reply(now, peer, frame),
                 Incoming::Receipt { peer, delay } => self.on_receipt(now, link, peer, delay),
                 Incoming::Handled => {}
+                #[cfg(feature = "next-version")]
+                Incoming::NextVersion { node } => self.outbox.notice(Notice::NextVersion { node }),
                 Incoming::Hello => self.answer_handshakes(now),
                 Incoming::Connected(handshake) => {
                     self.leases.on_outgoing_link_up(now, handshake.peer);

@@ -15,6 +15,7 @@ use super::link::{Link, Phase, Role};
 use super::window;
 use crate::bugs::SeededBugs;
 use crate::event::{Effect, LinkId};
+use proto::compat::{FeatureLevel, SUPPORTED};
 use proto::control::NodeSummary;
 use proto::deframer::Message;
 use proto::frame::{self, FrameError};
@@ -74,6 +75,8 @@ pub(crate) enum Incoming {
     Receipt { peer: NodeId, delay: Option<Span> },
     /// The link has dealt with the message, or holds it until `release_read` returns it.
     Handled,
+    #[cfg(feature = "next-version")]
+    NextVersion { node: Option<NodeId> },
     /// A valid `Hello` on an incoming link, which is now a pending handshake.
     Hello,
     /// An outgoing link has come up.
@@ -89,6 +92,8 @@ pub(crate) enum Incoming {
 /// deterministic.
 pub(crate) struct Links {
     me: Identity,
+    /// The cluster's feature level. Until metad reports it, only the oldest formats are safe.
+    level: FeatureLevel,
     bugs: SeededBugs,
     peers: BTreeMap<NodeId, Peer>,
     links: Map<LinkId, Link>,
@@ -106,6 +111,7 @@ impl Links {
     pub fn new(me: Identity, bugs: SeededBugs) -> Links {
         Links {
             me,
+            level: SUPPORTED.min,
             bugs,
             peers: BTreeMap::new(),
             links: Map::default(),
@@ -125,6 +131,12 @@ impl Links {
     pub fn next_connection(&mut self) -> ConnectionNumber {
         self.next_connection += 1;
         ConnectionNumber(self.next_connection - 1)
+    }
+    pub fn level(&self) -> FeatureLevel {
+        self.level
+    }
+    pub fn set_level(&mut self, level: FeatureLevel) {
+        self.level = level;
     }
     /// Applies metad's node table. A peer whose address has changed is redialled without backoff.
     pub fn set_nodes(&mut self, now: Time, nodes: &[NodeSummary]) {
@@ -186,6 +198,8 @@ impl Links {
                 self.update(id, |link, _| frame::encode_receipt(link.output_buffer()));
                 Incoming::Handled
             }
+            #[cfg(feature = "next-version")]
+            (Message::NextVersion, _) if was_up => Incoming::NextVersion { node },
             (Message::Receipt, role) if was_up => {
                 let delay = self.update(id, |link, share| link.on_receipt(now, share)).flatten();
                 match role {
@@ -324,6 +338,10 @@ impl Links {
         let needs_ping = |link: &Link, after: Span| link.ping_at(after) <= now;
         let ping_due = self.links.values().any(|link| needs_ping(link, PING_INTERVAL));
         for &id in &ids {
+            #[cfg(feature = "next-version")]
+            if self.level >= frame::Kind::NextVersion.level() {
+                self.update(id, |link, _| link.send_next_version());
+            }
             self.update(id, |link, share| {
                 link.notify_waiting_reads(now, share);
                 if ping_due && needs_ping(link, PING_COALESCE_AFTER) {

@@ -4,13 +4,14 @@
 //! of them travel as postcard inside gRPC (`docs/internals/protocol.md`). The commands of `blockctl` are
 //! separate and are defined in the `meta` crate.
 //!
-//! Postcard encodes by position, so every change to the layout of these types must increment [`CONTROL_VERSION`].
+//! Postcard encodes by position, so these types may only grow at their ends, as [`compat`](crate::compat) describes.
 
 pub mod health;
 pub mod inventory;
 pub mod space;
 pub mod verify;
 
+use crate::compat::FeatureLevel;
 use crate::configuration::{Configuration, Member};
 use crate::control::health::{FileSystemSpace, Stall};
 use crate::ids::{
@@ -24,10 +25,6 @@ use crate::units::Geometry;
 use crate::verify::VerifyStatus;
 use crate::views::{BranchViews, CommitIndex, Level, RetentionList};
 use serde::{Deserialize, Serialize};
-
-/// The version of the control-plane messages, whose encoding is not self-describing. blockd sends it when it
-/// registers, and metad refuses any other version.
-pub const CONTROL_VERSION: u32 = 13;
 
 /// The purpose of a session.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
@@ -911,4 +908,6 @@ pub enum WatchUpdate {
         /// one would make the reported inventory wrong.
         min_epoch: Epoch,
     },
+    /// The cluster's feature level. From now on the node may use that level's formats.
+    FeatureLevel(FeatureLevel),
 }

@@ -38,6 +38,9 @@ pub enum Message {
     Mark,
     /// The peer has received everything up to the oldest mark that had no receipt.
     Receipt,
+    /// The frame that only the test version knows.
+    #[cfg(feature = "next-version")]
+    NextVersion,
     /// A request from a node that runs sessions.
     Request(RequestFrame),
     /// A reply from a node that stores replicas.
@@ -105,7 +108,7 @@ impl Deframer {
             cluster: ClusterId::default(),
         }
     }
-    /// Ends the handshake. All later frames must have this protocol version, and the block checksums of
+    /// Ends the handshake. All later frames must have at most this protocol version, and the block checksums of
     /// this cluster.
     pub fn end_handshake(&mut self, protocol: u16, cluster: ClusterId) {
         (self.negotiated, self.cluster) = (Some(protocol), cluster);
@@ -185,6 +188,8 @@ fn decode(cluster: ClusterId, header: &Header, body: &[u8], payload: Payload) ->
         }
         Kind::Mark => Message::Mark,
         Kind::Receipt => Message::Receipt,
+        #[cfg(feature = "next-version")]
+        Kind::NextVersion => Message::NextVersion,
         k if k.is_reply() => Message::Reply(ReplyFrame {
             token: header.token,
             branch: header.scope.branch,

@@ -8,6 +8,7 @@
 //! The deframer of the same version accepts the encoding of every valid message. All lengths are in the
 //! header, so the receiver validates them before it reads the body.
 
+use crate::compat::{FeatureLevel, SUPPORTED};
 use crate::ids::{BranchId, ChunkIndex, ConfigNumber, DriveId, Epoch, Generation, Incarnation};
 use crate::limits::{BLOCK, FRAME_BODY_MAX, FRAME_HEADER, FRAME_PAYLOAD_MAX};
 use crate::message::{Ack, BlockState, Hello, Reply, ReplyFrame, Request, RequestFrame, Run, Scope};
@@ -21,13 +22,13 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// The first four bytes of every frame.
 pub const MAGIC: [u8; 4] = *b"blkD";
-/// The newest protocol version that this build supports.
+/// The newest protocol version that this build supports. Protocol versions are feature levels.
 ///
-/// The encoder writes this version into every frame, whereas the receiver demands the negotiated one. The two
-/// agree only as long as [`PROTOCOL_VERSION_MIN`] equals this constant.
-pub const PROTOCOL_VERSION: u16 = 9;
-/// The oldest protocol version that this build supports. No release used an older one.
-pub const PROTOCOL_VERSION_MIN: u16 = 9;
+/// A frame carries the version that introduced its kind, so its bytes are the same in all releases. The receiver
+/// accepts it if that version does not exceed the negotiated one.
+pub const PROTOCOL_VERSION: u16 = SUPPORTED.max.0;
+/// The oldest protocol version that this build supports.
+pub const PROTOCOL_VERSION_MIN: u16 = SUPPORTED.min.0;
 
 /// The reason why a received frame is invalid. The receiver closes that connection, and other connections are
 /// unaffected.
@@ -39,7 +40,7 @@ pub enum FrameError {
     /// The header's CRC is wrong.
     #[error("frame header checksum mismatch")]
     HeaderChecksum,
-    /// The frame has this protocol version instead of the negotiated one.
+    /// The frame has this protocol version, which exceeds the negotiated one or is not that of its kind.
     #[error("frame has protocol version {0}, which was not negotiated")]
     Version(u16),
     /// No frame kind has this code.
@@ -67,20 +68,20 @@ pub enum FrameError {
 }
 
 macro_rules! kinds {
-    ($($name:ident = $code:literal;)*) => {
+    ($($(#[$cfg:meta])? $name:ident = $code:literal;)*) => {
         /// The type of a frame. Apart from the handshake and flow control kinds, each corresponds to a variant of
         /// [`Request`] or [`Reply`].
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         #[repr(u16)]
-        pub enum Kind { $(#[doc = concat!("Wire code ", $code, ".")] $name = $code),* }
+        pub enum Kind { $($(#[$cfg])? #[doc = concat!("Wire code ", $code, ".")] $name = $code),* }
         impl Kind {
             /// Every kind.
-            pub const ALL: &[Kind] = &[$(Kind::$name),*];
+            pub const ALL: &[Kind] = &[$($(#[$cfg])? Kind::$name),*];
             /// Returns the wire code.
             pub const fn code(self) -> u16 { self as u16 }
             /// Returns the kind with this wire code, or `None` if the code is unknown.
             pub const fn from_code(code: u16) -> Option<Kind> {
-                match code { $($code => Some(Kind::$name),)* _ => None }
+                match code { $($(#[$cfg])? $code => Some(Kind::$name),)* _ => None }
             }
         }
     };
@@ -90,6 +91,7 @@ kinds! {
     Hello = 1; Refuse = 2;
     // Flow control, in both directions.
     Mark = 3; Receipt = 4;
+    #[cfg(feature = "next-version")] NextVersion = 15;
     // Requests, mostly from a session (the only writer of a volume) to a replica. See `Request`.
     Write = 16; Flush = 17; Watermarks = 18; Configure = 19; Fence = 20; Create = 21;
     ResyncBegin = 22; ResyncFetch = 23; ResyncEnd = 24; ClearDoubt = 25; Read = 26; Manifest = 27;
@@ -104,6 +106,14 @@ kinds! {
     AbsenceDone = 83; UsageDone = 84; BadBlocks = 85; Busy = 86; Queued = 87; FingerprintDone = 89;
 }
 impl Kind {
+    /// Returns the feature level that introduced the kind.
+    pub const fn level(self) -> FeatureLevel {
+        #[cfg(feature = "next-version")]
+        if matches!(self, Kind::NextVersion) {
+            return FeatureLevel::NEXT_VERSION;
+        }
+        FeatureLevel::FIRST
+    }
     /// Returns whether the frame belongs to the handshake, which all protocol versions understand.
     pub const fn is_handshake(self) -> bool {
         matches!(self, Kind::Hello | Kind::Refuse)
@@ -155,7 +165,7 @@ pub struct RawHeader {
     pub checksum: U32,
     /// The code of the frame's [`Kind`].
     pub kind: U16,
-    /// The protocol version.
+    /// The protocol version that introduced the kind.
     pub protocol: U16,
     /// The length of the body in bytes.
     pub body_len: U32,
@@ -305,7 +315,7 @@ impl RawRun {
 pub struct Header {
     /// The type of the frame.
     pub kind: Kind,
-    /// The sender's protocol version.
+    /// The protocol version that introduced the kind.
     pub protocol: u16,
     /// The length of the body in bytes.
     pub body_len: usize,
@@ -370,7 +380,10 @@ impl Header {
         match negotiated {
             None if !kind.is_handshake() => return Err(FrameError::Unexpected(code)),
             Some(_) if kind == Kind::Hello => return Err(FrameError::Unexpected(code)),
-            Some(v) if !kind.is_handshake() && raw.protocol.get() != v => {
+            Some(v)
+                if !kind.is_handshake()
+                    && (raw.protocol.get() > v || raw.protocol.get() != kind.level().0) =>
+            {
                 return Err(FrameError::Version(raw.protocol.get()));
             }
             _ => {}
@@ -438,7 +451,7 @@ impl FrameBuilder<'_> {
         assert!(payload.is_empty() || kind.has_payload(), "{kind:?} cannot carry a payload");
         let header = Header {
             kind,
-            protocol: PROTOCOL_VERSION,
+            protocol: kind.level().0,
             body_len,
             payload_len: payload.len(),
             body_checksum: crc32c::crc32c(&self.out[body_at..]),
@@ -474,6 +487,12 @@ pub fn encode_mark(out: &mut Vec<u8>) {
 /// Appends the response to a mark.
 pub fn encode_receipt(out: &mut Vec<u8>) {
     FrameBuilder::new(out, 0, Scope::default()).end(Kind::Receipt);
+}
+
+/// Appends the frame that only the test version knows.
+#[cfg(feature = "next-version")]
+pub fn encode_next_version(out: &mut Vec<u8>) {
+    FrameBuilder::new(out, 0, Scope::default()).end(Kind::NextVersion);
 }
 
 /// Appends a request frame to `out`.

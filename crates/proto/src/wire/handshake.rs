@@ -10,9 +10,6 @@ use crate::ids::{ClusterId, ConnectionNumber, NodeId, ProcessNumber};
 use crate::message::{DriveHello, Hello};
 use crate::refusal::Refusal;
 
-/// The feature bits that this build supports. A peer that requires any other bit is refused.
-pub const FEATURES: u64 = 0;
-
 /// The identity that the local process presents in every handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Identity {
@@ -27,10 +24,8 @@ pub struct Identity {
 /// The result of a successful handshake.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Negotiated {
-    /// The protocol version of all later frames.
+    /// The highest protocol version that both sides support.
     pub protocol: u16,
-    /// The feature bits that both sides offered.
-    pub features: u64,
     /// The peer's node ID.
     pub peer: NodeId,
     /// The peer's process number.
@@ -46,8 +41,6 @@ impl Identity {
         Hello {
             protocol: PROTOCOL_VERSION,
             protocol_min: PROTOCOL_VERSION_MIN,
-            features_required: 0,
-            features_offered: FEATURES,
             cluster: self.cluster,
             from: self.node,
             to,
@@ -65,8 +58,7 @@ impl Identity {
     ///
     /// # Errors
     ///
-    /// Returns the refusal to send if the cluster or node is wrong, there is no common protocol version, or
-    /// the peer requires an unknown feature.
+    /// Returns the refusal to send if the cluster or node is wrong, or there is no common protocol version.
     pub fn accept(&self, hello: &Hello) -> Result<Negotiated, Refusal> {
         if hello.cluster != self.cluster {
             return Err(Refusal::WrongCluster);
@@ -79,12 +71,8 @@ impl Identity {
         if !ordered || protocol < PROTOCOL_VERSION_MIN || protocol < hello.protocol_min {
             return Err(Refusal::WrongVersion);
         }
-        if hello.features_required & !FEATURES != 0 {
-            return Err(Refusal::WrongVersion);
-        }
         Ok(Negotiated {
             protocol,
-            features: hello.features_offered & FEATURES,
             peer: hello.from,
             process: hello.process,
             connection: hello.connection,
@@ -152,7 +140,7 @@ mod tests {
     fn each_invalid_field_is_refused() {
         type Edit = fn(&mut Hello);
         let b = identity(2);
-        let cases: [(Edit, Refusal); 8] = [
+        let cases: [(Edit, Refusal); 7] = [
             (|h| h.cluster = ClusterId(8), Refusal::WrongCluster),
             (|h| h.to = NodeId(3), Refusal::WrongNode),
             (|h| h.from = NodeId(2), Refusal::WrongNode),
@@ -163,7 +151,6 @@ mod tests {
                 Refusal::WrongVersion,
             ),
             (|h| (h.protocol, h.protocol_min) = (1, 2), Refusal::WrongVersion),
-            (|h| h.features_required = 1 << 60, Refusal::WrongVersion),
         ];
         for (edit, refusal) in cases {
             let mut hello = identity(1).initiate(NodeId(2), ConnectionNumber(9));
@@ -175,9 +162,8 @@ mod tests {
     #[test]
     fn a_newer_compatible_peer_is_accepted() {
         let mut hello = identity(1).initiate(NodeId(2), ConnectionNumber(9));
-        (hello.protocol, hello.features_offered) = (PROTOCOL_VERSION + 4, u64::MAX);
-        let agreed = identity(2).accept(&hello).unwrap();
-        assert_eq!((agreed.protocol, agreed.features), (PROTOCOL_VERSION, FEATURES));
+        hello.protocol = PROTOCOL_VERSION + 4;
+        assert_eq!(identity(2).accept(&hello).unwrap().protocol, PROTOCOL_VERSION);
     }
 
     #[test]

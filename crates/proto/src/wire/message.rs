@@ -682,10 +682,6 @@ pub struct Hello {
     pub protocol: u16,
     /// The oldest protocol version that the sender supports.
     pub protocol_min: u16,
-    /// Feature bits that the receiver must support.
-    pub features_required: u64,
-    /// Feature bits that the sender supports.
-    pub features_offered: u64,
     /// The sender's cluster.
     pub cluster: crate::ids::ClusterId,
     /// The sender.

@@ -55,8 +55,8 @@ refusals! {
     DriveNotConfirmed = 14, "metad has not confirmed this drive";
     /// Handshake: the peer belongs to another cluster.
     WrongCluster = 15, "the peer belongs to another cluster";
-    /// Handshake: there is no common protocol version, or the peer requires an unknown feature.
-    WrongVersion = 16, "unsupported protocol version or feature";
+    /// Handshake: there is no common protocol version.
+    WrongVersion = 16, "the two nodes have no feature level in common; upgrade the older one";
     /// Handshake: the same peer already has a newer connection or process.
     OldConnection = 17, "a newer connection exists";
     /// The lease of an older session has not expired yet. The sender should retry.

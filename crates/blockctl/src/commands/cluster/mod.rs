@@ -5,6 +5,7 @@ mod backup;
 mod enroll;
 mod orphans;
 mod status;
+mod versions;
 
 use super::job;
 use crate::change::Change;
@@ -57,6 +58,12 @@ pub enum Command {
     /// Show the cluster's health and capacity.
     #[command(after_help = examples!("cluster status", "cluster status --format json"))]
     Status,
+    /// Show the release of every daemon, and the cluster's feature level.
+    ///
+    /// The level determines which formats and features are in use. It rises by itself when all daemons are up and
+    /// support a higher one, unless the setting `hold_level` is on. It never falls.
+    #[command(after_help = examples!("cluster versions"))]
+    Versions,
     /// Start a job that spreads replicas evenly over the drives.
     ///
     /// A balance also starts automatically when a drive is added or fills up much faster than others, unless
@@ -98,6 +105,7 @@ impl Command {
                 Ok(change.report(Output::message("cluster.leave/1", format!("Removed metad {id}"))))
             }
             Command::Status => status::run(context).await,
+            Command::Versions => versions::run(context).await,
             Command::Balance => {
                 let change = context.change("balance replicas over the drives")?;
                 let job = change.send(v1::BalanceRequest { request_id: request_id() }, Rpc::balance).await?;

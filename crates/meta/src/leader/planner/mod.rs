@@ -15,6 +15,7 @@ pub(super) mod capacity;
 mod loads;
 pub mod placement;
 mod provision;
+mod versions;
 
 use crate::api::command::{Op, PlaceItem, PruneItem};
 use crate::leader::planner::balance::Balance;
@@ -81,6 +82,7 @@ pub(crate) struct Planner {
     wanted: BTreeMap<BranchId, Time>,
     pub(crate) balance: Balance,
     watchdog: ResyncWatchdog,
+    versions: versions::MixedVersions,
 }
 
 impl Planner {

@@ -56,6 +56,7 @@ impl Service {
         self.report_checks(state, &mut checks);
         self.comparison_checks(state, &mut checks);
         self.clock_check(&mut checks);
+        checks.extend(self.versions_check());
         self.run_checks(state, &mut checks);
         self.future_snapshot_check(state, &mut checks);
         let space: Vec<(u64, u64)> = state.drives().keys().map(|d| self.space(state, *d)).collect();

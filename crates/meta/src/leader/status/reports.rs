@@ -13,7 +13,7 @@ use proto::control::health::{Stall, StallCause};
 impl Service {
     /// Returns the node's heartbeat if it is recent and its sender is still connected. The watch stream of a
     /// process that has died closes at once, long before `node_dead` has passed.
-    pub(super) fn current_report(&self, state: &MetaState, node: NodeId) -> Option<&LastHeartbeat> {
+    pub(crate) fn current_report(&self, state: &MetaState, node: NodeId) -> Option<&LastHeartbeat> {
         let heartbeat = self.liveness.current(self.now, state.settings().node_dead(), node)?;
         (self.watch.watcher(node) == Some(heartbeat.process)).then_some(heartbeat)
     }

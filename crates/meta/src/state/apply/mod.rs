@@ -43,6 +43,10 @@ impl MetaState {
             Op::SettingSet { setting } => Response::Admin(self.apply_setting(at, *setting)),
             Op::Access(op) => Response::Admin(self.dispatch_access(at, op)),
             Op::Tick => Response::Internal(true),
+            Op::NodeBuild { node, build } => Response::Admin(self.apply_node_build(*node, build)),
+            Op::LevelRaise { to } => Response::Internal(self.apply_level_raise(at, *to)),
+            #[cfg(any(test, feature = "next-version"))]
+            Op::NextVersion => Response::Internal(self.apply_next_version(at)),
             Op::NodeAdd { .. }
             | Op::NodeRegister { .. }
             | Op::NodeDrain { .. }

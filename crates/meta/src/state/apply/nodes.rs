@@ -128,6 +128,7 @@ impl MetaState {
             up_uptime_ms: 0,
             flap_count: 0,
             maintenance_ms: None,
+            build: None,
         };
         self.nodes.insert(id, node);
         self.index.node_names.insert(name.to_owned(), id);

@@ -413,6 +413,7 @@ impl MetaState {
             up_uptime_ms: self.uptime_ms(),
             flap_count: 0,
             maintenance_ms: None,
+            build: None,
         };
         self.nodes.insert(id, node);
         self.index.node_names.insert(name.clone(), id);

@@ -15,3 +15,4 @@ mod ok_to_stop;
 mod service;
 mod snapshots;
 mod space;
+mod versions;

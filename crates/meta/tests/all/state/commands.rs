@@ -22,10 +22,9 @@ fn an_unknown_command_is_an_error_and_never_skipped() {
     }
     .encode();
     assert!(Command::decode(&good).is_ok());
-    assert_eq!(Command::decode(&[]), Err(DecodeError::Empty));
-    let newer = meta::command::COMMAND_FORMAT + 1;
-    assert_eq!(Command::decode(&[newer, 0, 0]), Err(DecodeError::Format(newer)));
-    assert_eq!(good[0], 1, "a command is encoded in the oldest format that supports it");
+    assert!(matches!(Command::decode(&[]), Err(DecodeError::Malformed(_))));
+    assert_eq!(Command::decode(&[99, 0, 0]), Err(DecodeError::Level(proto::compat::FeatureLevel(99))));
+    assert_eq!(good[0], 1, "a command starts with the level that introduced it");
     assert!(matches!(Command::decode(&[1, 0, 0, 250, 1]), Err(DecodeError::Malformed(_))));
     assert!(matches!(Command::decode(&good[..good.len() - 1]), Err(DecodeError::Malformed(_))));
     let long = [good, vec![0]].concat();

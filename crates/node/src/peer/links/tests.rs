@@ -29,7 +29,6 @@ fn dialled(out: &mut VecDeque<Effect>) -> Option<LinkId> {
 fn agreed(process: u64, connection: u64) -> Negotiated {
     Negotiated {
         protocol: frame::PROTOCOL_VERSION,
-        features: 0,
         peer: NodeId(2),
         process: ProcessNumber(process),
         connection: ConnectionNumber(connection),
@@ -72,6 +71,34 @@ fn a_peer_that_has_restarted_is_redialled_without_backoff() {
     links.on_hello(T0, LinkId(100), agreed(4, 1)).unwrap();
     links.maintain(T0, &mut out);
     assert!(dialled(&mut out).is_some());
+}
+
+#[test]
+fn a_peer_of_the_next_release_is_served_in_frames_that_both_know() {
+    let (mut links, mut out) = new_links();
+    let (link, newer) = (LinkId(100), frame::PROTOCOL_VERSION + 1);
+    let mut hello = identity(2).initiate(NodeId(1), ConnectionNumber(1));
+    hello.protocol = newer;
+    let mut bytes = Vec::new();
+    frame::encode_hello(&mut bytes, &hello);
+    links.on_accepted(T0, link);
+    assert!(matches!(links.decode(T0, link, &mut &bytes[..], false), Some(Incoming::Hello)));
+    let source = crate::peer::Endpoints::RESYNC;
+    assert_eq!(links.admit(T0, link, source, vec![], &mut out).protocol, frame::PROTOCOL_VERSION);
+    bytes.clear();
+    frame::encode_request(
+        &mut bytes,
+        &RequestFrame { token: 1, scope: Scope::default(), request: Request::Ping },
+    );
+    assert!(matches!(links.decode(T0, link, &mut &bytes[..], false), Some(Incoming::Request { .. })));
+
+    // A release that has dropped all levels of this one is refused.
+    (hello.protocol_min, hello.connection) = (newer, ConnectionNumber(2));
+    bytes.clear();
+    frame::encode_hello(&mut bytes, &hello);
+    links.on_accepted(T0, LinkId(101));
+    let incoming = links.decode(T0, LinkId(101), &mut &bytes[..], false);
+    assert!(matches!(incoming, Some(Incoming::Refused { refusal: Refusal::WrongVersion, .. })));
 }
 
 #[test]

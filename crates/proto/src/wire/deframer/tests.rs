@@ -364,6 +364,8 @@ fn encode(out: &mut Vec<u8>, m: &Message) {
         Message::Refuse(r) => encode_refuse(out, *r),
         Message::Mark => crate::frame::encode_mark(out),
         Message::Receipt => crate::frame::encode_receipt(out),
+        #[cfg(feature = "next-version")]
+        Message::NextVersion => crate::frame::encode_next_version(out),
         Message::Request(f) => encode_request(out, f),
         Message::Reply(f) => encode_reply(out, f),
     }
@@ -494,9 +496,18 @@ fn each_invalid_header_field_is_reported() {
         let want = FrameError::PayloadLength(u32::try_from(length).unwrap());
         assert_eq!(error_of(&mut negotiated(), &bytes), want);
     }
-    let mut later = Deframer::new();
-    later.end_handshake(PROTOCOL_VERSION + 1, CLUSTER);
-    assert_eq!(error_of(&mut later, &ping()), FrameError::Version(PROTOCOL_VERSION));
+}
+
+#[test]
+fn a_frame_is_accepted_from_the_version_of_its_kind_on() {
+    let with_version = |version| {
+        let mut deframer = Deframer::new();
+        deframer.end_handshake(version, CLUSTER);
+        deframer
+    };
+    let first = Kind::Ping.level().0;
+    assert!(matches!(with_version(first + 1).next(&mut &ping()[..]), Ok(Some(Message::Request(_)))));
+    assert_eq!(error_of(&mut with_version(first - 1), &ping()), FrameError::Version(first));
 }
 
 #[test]

@@ -1,0 +1,105 @@
+//! Raises the feature level once all daemons support a higher one, and notices upgrades that are left unfinished.
+//!
+//! A daemon that is down prevents the raise, whatever it last ran. It may be in the middle of a downgrade.
+
+use crate::api::command::Op;
+use crate::api::view::{DaemonView, Health, HealthCheck, VersionsView};
+use crate::leader::service::{ProposalKey, Service};
+use crate::state::MetaState;
+use proto::compat::Build;
+use proto::{Span, Time};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Mixed versions cause a warning after this long, which is enough for a rolling upgrade of most clusters.
+const MIXED_WARN_AFTER: Span = Span::secs(3600);
+
+/// The releases in the latest survey.
+#[derive(Debug, Default)]
+pub(super) struct MixedVersions {
+    versions: BTreeSet<String>,
+    /// Since when this leader has seen more than one.
+    since: Option<Time>,
+}
+
+impl Service {
+    /// Describes all daemons, and proposes to raise the level if they are up and support a higher one.
+    pub(crate) fn survey_versions(
+        &mut self,
+        state: &MetaState,
+        metads: BTreeMap<u64, Option<Build>>,
+    ) -> VersionsView {
+        let metads = metads.into_iter().map(|(id, build)| DaemonView {
+            kind: "metad".into(),
+            name: id.to_string(),
+            up: build.is_some(),
+            build,
+        });
+        let nodes =
+            state.nodes().iter().filter(|(_, node)| node.build.is_some()).map(|(id, node)| DaemonView {
+                kind: "blockd".into(),
+                name: node.name.clone(),
+                up: self.current_report(state, *id).is_some() && !node.is_stopped(),
+                build: node.build.clone(),
+            });
+        let daemons: Vec<DaemonView> = metads.chain(nodes).collect();
+        let builds = || daemons.iter().filter_map(|daemon| daemon.build.as_ref());
+        let supported = builds().map(|build| build.levels.max).min().unwrap_or(state.level());
+        let hold = state.settings().hold_level;
+        let all_up = daemons.iter().all(|daemon| daemon.up);
+        let may_rise = state.header().level.is_none_or(|level| level < supported && all_up && !hold);
+        if may_rise && state.header().cluster.is_some() {
+            self.propose_internal(ProposalKey::Level, Op::LevelRaise { to: supported });
+        }
+        #[cfg(any(test, feature = "next-version"))]
+        if state.header().next_version_ms.is_none() {
+            self.propose_internal(ProposalKey::Level, Op::NextVersion);
+        }
+        let mixed = &mut self.planner.versions;
+        mixed.versions = builds().map(|build| build.version.clone()).collect();
+        mixed.since = (mixed.versions.len() > 1).then(|| mixed.since.unwrap_or(self.now));
+        VersionsView { level: state.level(), hold, supported, daemons }
+    }
+
+    /// Returns a warning if the daemons have run different releases for a long time.
+    pub(crate) fn versions_check(&self) -> Option<HealthCheck> {
+        let MixedVersions { versions, since } = &self.planner.versions;
+        let lasted = self.now.since((*since)?);
+        (lasted >= MIXED_WARN_AFTER).then(|| HealthCheck {
+            health: Health::Warn,
+            code: "CLUSTER_VERSIONS_MIXED".into(),
+            message: format!(
+                "The daemons run different releases: {}",
+                Vec::from_iter(versions.clone()).join(", ")
+            ),
+            since_ms: Some(self.stamp_ms().saturating_sub(lasted.as_millis())),
+            action: "finish the upgrade; blockctl cluster versions lists the daemons".into(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{AdminRefusal, ServiceEffect, ServiceEvent, Token};
+    use proto::compat::FeatureLevel;
+
+    /// Returns the effect of proposing the test version's command for an administrator at `level`.
+    fn propose_at(level: FeatureLevel) -> Option<ServiceEffect> {
+        let (mut state, mut service) = (MetaState::new(), Service::new());
+        state.header.level = Some(level);
+        service.handle(Time::ZERO, 0, &state, ServiceEvent::Wake);
+        service.propose_for_admin(Token(1), None, Op::NextVersion);
+        let effect = service.poll();
+        let proposed = matches!(effect, Some(ServiceEffect::Propose { .. }));
+        assert_eq!(service.propose_internal(ProposalKey::Level, Op::NextVersion), proposed);
+        effect
+    }
+
+    #[test]
+    fn a_command_is_proposed_only_from_its_level_on() {
+        let (level, needed) = (FeatureLevel::NEWEST, FeatureLevel::NEXT_VERSION);
+        let response = Some(Err(AdminRefusal::LevelTooLow { needed, level }));
+        assert_eq!(propose_at(level), Some(ServiceEffect::RespondToAdmin { token: Token(1), response }));
+        assert!(matches!(propose_at(needed), Some(ServiceEffect::Propose { .. })));
+    }
+}

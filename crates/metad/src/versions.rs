@@ -1,0 +1,65 @@
+//! Finds out which releases the metads run, so that the leader can raise the feature level.
+
+use crate::driver::Driver;
+use crate::rpc::members::Members;
+use api::v1;
+use meta::AdminRequest;
+use meta::view::{DaemonView, VersionsView};
+use proto::compat::{Build, SUPPORTED};
+use std::time::Duration;
+
+/// The interval between surveys while the level could rise.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Otherwise surveys only serve the health check, and this many intervals pass between them.
+const IDLE_INTERVALS: u32 = 60;
+
+/// Returns the program that a metad has reported.
+pub fn build_of(info: &v1::MetadInfo) -> Build {
+    Build::reported(&info.version, info.level_min, info.level_max)
+}
+
+/// Contacts all metads, and returns the request that reports their programs to the leader's service.
+pub async fn survey(members: &Members) -> AdminRequest {
+    let addresses = members.show().members.into_iter().map(|member| (member.id, member.address)).collect();
+    let responses = members.contact(addresses).await;
+    AdminRequest::Versions {
+        metads: responses.iter().map(|(id, info)| (*id, info.as_ref().map(build_of))).collect(),
+    }
+}
+
+/// Surveys the metads periodically while this one leads. Returns when the driver has stopped.
+pub async fn run(driver: Driver, members: Members) {
+    let could_rise = |state: &meta::MetaState| {
+        state.header().level.is_none_or(|level| level < SUPPORTED.max && !state.settings().hold_level)
+    };
+    let mut idle = 0_u32;
+    while let Ok(could_rise) = driver.read(could_rise).await {
+        if members.leadership.check().is_ok() && (could_rise || idle == 0) {
+            // The service acts on the survey by itself, so its response is not needed.
+            drop(driver.handle_admin_request(None, None, survey(&members).await).await);
+        }
+        // One more survey follows a raise.
+        idle = if could_rise { 0 } else { (idle + 1) % IDLE_INTERVALS };
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+pub fn convert(view: VersionsView) -> v1::Versions {
+    let daemon = |DaemonView { kind, name, up, build }| {
+        let Build { version, levels } = build.unwrap_or_else(|| Build::reported("", 0, 0));
+        v1::DaemonVersion {
+            kind,
+            name,
+            up,
+            version,
+            level_min: levels.min.0.into(),
+            level_max: levels.max.0.into(),
+        }
+    };
+    v1::Versions {
+        level: view.level.0.into(),
+        hold: view.hold,
+        supported: view.supported.0.into(),
+        daemons: view.daemons.into_iter().map(daemon).collect(),
+    }
+}

@@ -1,0 +1,119 @@
+//! Feature levels, which let the daemons of different releases work together.
+//!
+//! A release that adds a frame, a control message, a Raft command, a row or a disk feature defines a new level.
+//! The cluster has one level, which rises when all daemons support a higher one. A format is used only from its
+//! level on, and never changes once it is released. `docs/internals/compatibility.md` has the rules.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The number of a set of formats. Each level includes the formats of all lower ones.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub struct FeatureLevel(pub u16);
+
+impl FeatureLevel {
+    /// The formats of the first release.
+    pub const FIRST: FeatureLevel = FeatureLevel(1);
+    /// The newest level that this release defines.
+    pub const NEWEST: FeatureLevel = FeatureLevel::FIRST;
+    /// The level of the cargo feature `next-version`, which exists only to test upgrades.
+    pub const NEXT_VERSION: FeatureLevel = FeatureLevel(FeatureLevel::NEWEST.0 + 1);
+}
+
+impl fmt::Display for FeatureLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// An inclusive range of levels.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Levels {
+    /// The lowest level.
+    pub min: FeatureLevel,
+    /// The highest level.
+    pub max: FeatureLevel,
+}
+
+impl Levels {
+    /// Returns whether `level` is in the range.
+    pub fn contains(self, level: FeatureLevel) -> bool {
+        (self.min..=self.max).contains(&level)
+    }
+}
+
+impl fmt::Display for Levels {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}..={}", self.min, self.max)
+    }
+}
+
+/// The levels at which this build can run.
+pub const SUPPORTED: Levels = Levels {
+    min: FeatureLevel::FIRST,
+    max: if cfg!(feature = "next-version") { FeatureLevel::NEXT_VERSION } else { FeatureLevel::NEWEST },
+};
+
+/// The version of this build.
+pub const VERSION: &str = if cfg!(feature = "next-version") {
+    concat!(env!("CARGO_PKG_VERSION"), "+next")
+} else {
+    env!("CARGO_PKG_VERSION")
+};
+
+/// What a daemon reports about its program.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Build {
+    /// The release, such as `0.1.0`. It is only displayed.
+    pub version: String,
+    /// The levels at which the daemon can run.
+    pub levels: Levels,
+}
+
+impl Build {
+    /// Converts a daemon's report from the fields that gRPC has for it.
+    pub fn reported(version: &str, min: u32, max: u32) -> Build {
+        let level = |number| FeatureLevel(u16::try_from(number).unwrap_or(u16::MAX));
+        Build { version: version.into(), levels: Levels { min: level(min), max: level(max) } }
+    }
+}
+
+/// The number of optional fields that later releases can append to one type.
+const APPENDED_MAX: usize = 64;
+
+/// Decodes a control message or a row from postcard, and allows for optional fields at its very end.
+///
+/// A field that an older writer did not know is `None`. A field that a newer writer has appended is ignored if it is
+/// `None`, which postcard encodes as a zero.
+///
+/// # Errors
+///
+/// Fails if the bytes are malformed, or if an unknown field has a value.
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> postcard::Result<T> {
+    match postcard::take_from_bytes(bytes) {
+        Ok((value, rest)) if rest.iter().all(|byte| *byte == 0) => Ok(value),
+        Ok(_) => Err(postcard::Error::DeserializeBadEncoding),
+        Err(postcard::Error::DeserializeUnexpectedEnd) if !bytes.is_empty() => {
+            postcard::from_bytes(&[bytes, &[0; APPENDED_MAX]].concat())
+        }
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_appended_field_is_compatible_until_it_has_a_value() {
+        type Old = (u32, String);
+        type New = (u32, String, Option<u64>);
+        let old: Old = (300, "a".into());
+        let new = |value| postcard::to_stdvec::<New>(&(300, "a".into(), value)).unwrap();
+        assert_eq!(decode::<New>(&postcard::to_stdvec(&old).unwrap()), Ok((300, "a".into(), None)));
+        assert_eq!(decode::<Old>(&new(None)), Ok(old));
+        assert!(decode::<Old>(&new(Some(0))).is_err());
+        assert!(decode::<Old>(&[]).is_err());
+    }
+}
