@@ -104,6 +104,19 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> postcard::Result<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::control::{MetaRequest, MetaResponse, WatchUpdate};
+
+    fn check<T: fmt::Debug + Serialize + DeserializeOwned>(name: &'static str) {
+        let format = fixtures::Format::<T>::postcard(name, SUPPORTED.max.0, |bytes| decode(bytes).ok());
+        format.check_complete(&fixtures::samples(), |_| SUPPORTED.max.0);
+    }
+
+    #[test]
+    fn released_control_messages_are_unchanged() {
+        check::<MetaRequest>("control-requests");
+        check::<MetaResponse>("control-responses");
+        check::<WatchUpdate>("control-updates");
+    }
 
     #[test]
     fn an_appended_field_is_compatible_until_it_has_a_value() {

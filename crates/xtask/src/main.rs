@@ -49,6 +49,8 @@ enum Task {
     /// The hosts are systemd-nspawn containers on a private network. The command installs the programs that it
     /// needs with apt-get, and downloads Debian 12, Debian 13 and Ansible into a cache.
     Hosts(hosts::Options),
+    /// Record the formats of the current version in tests/fixtures/releases, as part of making a release
+    Fixtures,
     /// Measure performance and compare it with the project's targets
     ///
     /// Benchmarks need an otherwise idle machine, and fail if a target is missed. As root on Debian they
@@ -93,6 +95,7 @@ fn run(task: Task) -> Result<()> {
         Task::Dist => binaries::build_dist().map(|dir| println!("{}", dir.display())),
         Task::Package(options) => package::build(&options).map(|path| println!("{}", path.display())),
         Task::Hosts(options) => hosts::run(options),
+        Task::Fixtures => record_fixtures(),
         Task::Bench(benchmark) => benchmark.run(),
         Task::Fuzz(options) => fuzz::run(&options),
         Task::Nightly { seeds, from } => nightly(seeds, from),
@@ -101,6 +104,13 @@ fn run(task: Task) -> Result<()> {
             binaries::simulator(seeds >= Some(LTO_MIN_SEEDS))?.args(args).run_attached()
         }
     }
+}
+
+fn record_fixtures() -> Result<()> {
+    // The end-to-end test records the database, so the test that reads it must wait for the second run.
+    let mut record = binaries::cargo("test --quiet --tests released_ -- --skip released_databases");
+    record.env("RECORD_FIXTURES", "1").run_attached()?;
+    binaries::cargo("test --quiet --tests released_").run_attached()
 }
 
 fn nightly(seeds: u64, from: Option<u64>) -> Result<()> {

@@ -8,5 +8,6 @@
 mod common;
 mod leader;
 mod properties;
+mod released;
 mod scale;
 mod state;

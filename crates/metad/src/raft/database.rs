@@ -411,6 +411,30 @@ fn put_applied(metadata: &mut redb::Table<'_, &str, &[u8]>, applied: &Applied) -
 mod tests {
     use super::*;
 
+    /// Metads of different releases apply the same log, so a released command must keep its effect too.
+    #[test]
+    fn released_databases_load_and_their_logs_have_the_same_effect() {
+        for archive in fixtures::released("metad.tar.gz") {
+            let dir = tempfile::tempdir().unwrap();
+            fixtures::unpack(&archive, dir.path());
+            let db = Db::open(&dir.path().join("metad.redb")).unwrap();
+            let (rows, applied) = db.load().unwrap();
+            let stored = meta::MetaState::load(rows).unwrap();
+            assert!(stored.volume_named("v").is_some() && db.vote().unwrap().is_some());
+            let mut replayed = meta::MetaState::new();
+            for entry in db.log(..=applied.last.unwrap().index, usize::MAX).unwrap() {
+                let index = crate::raft::state_machine::to_index(entry.log_id);
+                match entry.payload {
+                    openraft::EntryPayload::Normal(command) => {
+                        replayed.apply(index, &meta::Command::decode(&command.0).unwrap());
+                    }
+                    _ => drop(replayed.skip_entry(index)),
+                }
+            }
+            assert_eq!(replayed, stored, "{}", archive.display());
+        }
+    }
+
     #[test]
     fn database_of_another_format_is_rejected() {
         let dir = tempfile::tempdir().unwrap();

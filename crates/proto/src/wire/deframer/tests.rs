@@ -647,16 +647,46 @@ fn header_offsets_match_the_specification() {
     );
 }
 
+fn frame_of(message: &Message) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    encode(&mut bytes, message);
+    bytes
+}
+
+/// Returns a message of each kind, by its code. It is the longest generated one with at most one block.
+fn one_of_each_kind() -> std::collections::BTreeMap<u16, Message> {
+    use proptest::strategy::ValueTree;
+    let mut runner = proptest::test_runner::TestRunner::deterministic();
+    let hello = Message::Hello(fixtures::samples().remove(0));
+    let mut all: Vec<Message> =
+        (0..5000).map(|_| message().new_tree(&mut runner).unwrap().current()).collect();
+    all.push(hello);
+    #[cfg(feature = "next-version")]
+    all.push(Message::NextVersion);
+    all.sort_by_cached_key(|message| {
+        let len = frame_of(message).len();
+        if len < 2 * BLOCK { (1, len) } else { (0, usize::MAX - len) }
+    });
+    all.into_iter()
+        .map(|message| (u16::from_le_bytes([8, 9].map(|at| frame_of(&message)[at])), message))
+        .collect()
+}
+
 #[test]
 fn the_generators_cover_every_frame_kind() {
-    use proptest::strategy::ValueTree;
-    use proptest::test_runner::TestRunner;
-    let mut runner = TestRunner::deterministic();
-    let mut seen = std::collections::BTreeSet::from([Kind::Hello.code()]);
-    for _ in 0..3000 {
-        let mut bytes = Vec::new();
-        encode(&mut bytes, &message().new_tree(&mut runner).unwrap().current());
-        seen.insert(u16::from_le_bytes([bytes[8], bytes[9]]));
+    assert_eq!(one_of_each_kind().len(), Kind::ALL.len());
+}
+
+#[test]
+fn released_frames_are_unchanged() {
+    let decode = |bytes: &[u8]| {
+        [negotiated(), Deframer::new()]
+            .into_iter()
+            .find_map(|mut deframer| deframer.next(&mut &*bytes).ok()?)
+    };
+    let format = fixtures::Format { name: "frames", level: PROTOCOL_VERSION, encode: frame_of, decode };
+    for (level, text) in format.check(&Vec::from_iter(one_of_each_kind().into_values())) {
+        let kinds = Kind::ALL.iter().filter(|kind| kind.level().0 <= level).count();
+        assert_eq!(kinds, text.lines().count() - 1, "a new kind needs a feature level above {level}");
     }
-    assert_eq!(seen.len(), Kind::ALL.len());
 }

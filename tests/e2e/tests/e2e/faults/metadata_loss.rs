@@ -49,7 +49,7 @@ pub fn address(cluster: &Cluster, metad: &str) -> Result<String> {
 }
 
 /// Kills `daemons`, which include all metads, and forms a new Raft cluster with the `recovery` command.
-fn replace_all_metads(cluster: &Cluster, daemons: &str, recovery: &str) -> Result<()> {
+pub fn replace_all_metads(cluster: &Cluster, daemons: &str, recovery: &str) -> Result<()> {
     cluster.kill(daemons)?;
     wipe(cluster, METADS)?;
     cluster.start(METADS)?;

@@ -9,4 +9,6 @@ mod drain;
 mod drives;
 mod health;
 mod just_stopped;
+mod released;
 mod restart;
+mod upgrade;

@@ -1,0 +1,82 @@
+//! The drives, snapshot streams and metadata backups of all releases can still be read.
+
+use crate::faults::metadata_loss::replace_all_metads;
+use anyhow::Result;
+use e2e::{Cluster, Host, Run, prerequisites, qemu};
+use std::path::Path;
+
+/// The content of snapshot `v@s` in every release's fixtures, as arguments of `qemu-io`.
+const SNAPSHOT: [&str; 2] = ["-P 1 0 4k", "-P 2 1M 128k"];
+/// What was written after the snapshot. The recorded drive has it in its journal.
+const LATER: [&str; 2] = ["-P 3 4k 4k", "-P 4 2M 128k"];
+
+fn commands(verb: &str, ranges: &[&str]) -> Vec<String> {
+    ranges.iter().map(|range| format!("{verb} {range}")).collect()
+}
+
+fn pack(cluster: &Cluster, archive: &Path, dir: &str, file: &str) -> Result<()> {
+    let mut tar = cluster.program("tar");
+    tar.words("--sparse --owner=0 --group=0 -czf").arg(archive).arg("-C").arg(cluster.dir().join(dir));
+    tar.arg(file).run().map(drop)
+}
+
+fn record(host: &Host, dir: &Path) -> Result<()> {
+    let cluster = host.cluster(3).drive_size("256MiB").start()?;
+    cluster.create_volume("v", "4MiB")?;
+    qemu::io(&cluster.uri("n1", "v"), &commands("write", &SNAPSHOT))?;
+    for command in [
+        "snapshot create v@s",
+        "snapshot export v@s --output snapshot.stream",
+        "volume clone v@s clone",
+        "volume create trashed --size 4MiB",
+        "volume wait trashed --state healthy",
+        "volume delete trashed --to-trash --yes",
+        "policy create daily --schedule daily --keep-last 2",
+        "policy attach daily clone",
+        "volume quota v --snapshots 5",
+    ] {
+        cluster.ctl(command)?;
+    }
+    cluster.signal("n1", "TERM")?;
+    cluster.start("n1")?;
+    cluster.wait("v", "healthy")?;
+    // The metadata gets a stale replica, and the drive a journal that must be replayed.
+    cluster.kill("n3")?;
+    qemu::io(&cluster.uri("n1", "v"), &commands("write", &LATER))?;
+    cluster.kill("n1")?;
+    cluster.ctl("cluster backup metadata.backup")?;
+    cluster.signal("m1 m2 m3", "TERM")?;
+    for file in ["snapshot.stream", "metadata.backup"] {
+        std::fs::write(dir.join(file), std::fs::read(cluster.path(file))?)?;
+    }
+    pack(&cluster, &dir.join("drive.tar.gz"), "n1", "drive0")?;
+    pack(&cluster, &dir.join("metad.tar.gz"), "m1/state", "metad.redb")?;
+    cluster.destroy()
+}
+
+#[test]
+fn released_drives_streams_and_backups_are_readable() -> Result<()> {
+    if !prerequisites::available(&["qemu-io"])? {
+        return Ok(());
+    }
+    let host = Host::shared()?;
+    fixtures::recording().map_or(Ok(()), |dir| record(&host, &dir))?;
+    let cluster = host.cluster(3).start()?;
+    for (number, archive) in fixtures::released("drive.tar.gz").iter().enumerate() {
+        fixtures::unpack(archive, &cluster.path(""));
+        cluster.ctl(&format!("volume salvage v {number}.raw --drives drive0"))?;
+        let image = cluster.path(&format!("{number}.raw")).display().to_string();
+        qemu::io(&image, &commands("read", &[SNAPSHOT, LATER].concat()))?;
+    }
+    for (number, stream) in fixtures::released("snapshot.stream").iter().enumerate() {
+        cluster.command("snapshot import").arg(stream).arg(format!("v{number}")).run()?;
+        qemu::io(&cluster.uri("n1", &format!("v{number}")), &commands("read", &SNAPSHOT))?;
+    }
+    for backup in fixtures::released("metadata.backup") {
+        std::fs::copy(backup, cluster.path("metadata.backup"))?;
+        replace_all_metads(&cluster, "all", "cluster restore metadata.backup")?;
+        assert_eq!(cluster.volumes()?, ["v", "clone"]);
+        assert_eq!(cluster.snapshots("v")?, ["v@s"]);
+    }
+    cluster.destroy()
+}
