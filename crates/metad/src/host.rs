@@ -113,11 +113,13 @@ impl Host {
         let socket =
             tokio::spawn(socket.serve_with_incoming_shutdown(incoming, async { drop(closed.await) }));
         let mut stop = Box::pin(stop);
+        let mut watchdog = crate::watchdog::Timer::new();
         let result = loop {
             tokio::select! {
                 biased;
                 Some(metad) = self.started.recv() => break metad.serve(self.listener, stop).await,
                 () = &mut stop => break Ok(()),
+                () = watchdog.tick() => daemon::notify_alive(),
                 // Without a certificate there is nothing to offer, and a client should not have to wait.
                 accepted = self.listener.accept() => if accepted.is_err() {
                     tokio::time::sleep(ACCEPT_BACKOFF).await;

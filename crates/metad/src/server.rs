@@ -105,6 +105,7 @@ impl Metad {
         let lifetime = config.certificate_lifetime();
         let renewal = tokio::spawn(upstream.clone().keep_renewed(driver.clone(), lifetime)).abort_handle();
         let members = Members {
+            driver: driver.clone(),
             issuer: Issuer::new(driver.clone(), leadership.clone(), lifetime),
             upstream,
             id,
@@ -158,7 +159,7 @@ impl Metad {
         stop: impl Future<Output = ()> + Send + 'static,
     ) -> anyhow::Result<()> {
         tokio::spawn(crate::watchdog::feed(self.node.driver.clone(), self.raft.clone()));
-        tokio::spawn(crate::versions::run(self.node.driver.clone(), self.cluster.members.clone()));
+        tokio::spawn(crate::versions::run(self.running.members.clone()));
         let (drained, drain) = tokio::sync::oneshot::channel();
         let (follow, driver) = (self.follow, self.node.driver.clone());
         let stop = async move {

@@ -1,11 +1,11 @@
 //! Finds out which releases the metads run, so that the leader can raise the feature level.
 
-use crate::driver::Driver;
 use crate::rpc::members::Members;
 use api::v1;
 use meta::AdminRequest;
 use meta::view::{DaemonView, VersionsView};
 use proto::compat::{Build, SUPPORTED};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The interval between surveys while the level could rise.
@@ -20,7 +20,11 @@ pub fn build_of(info: &v1::MetadInfo) -> Build {
 
 /// Contacts all metads, and returns the request that reports their programs to the leader's service.
 pub async fn survey(members: &Members) -> AdminRequest {
-    let addresses = members.show().members.into_iter().map(|member| (member.id, member.address)).collect();
+    let roster = members.driver.roster();
+    // A standby counts too, because it can become a voter at any time.
+    let mut addresses: BTreeMap<_, _> =
+        roster.access.metads().iter().map(|(id, metad)| (*id, metad.address.clone())).collect();
+    addresses.extend(members.show().members.into_iter().map(|member| (member.id, member.address)));
     let responses = members.contact(addresses).await;
     AdminRequest::Versions {
         metads: responses.iter().map(|(id, info)| (*id, info.as_ref().map(build_of))).collect(),
@@ -28,7 +32,8 @@ pub async fn survey(members: &Members) -> AdminRequest {
 }
 
 /// Surveys the metads periodically while this one leads. Returns when the driver has stopped.
-pub async fn run(driver: Driver, members: Members) {
+pub async fn run(members: Members) {
+    let driver = &members.driver;
     let could_rise = |state: &meta::MetaState| {
         state.header().level.is_none_or(|level| level < SUPPORTED.max && !state.settings().hold_level)
     };

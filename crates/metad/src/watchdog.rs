@@ -2,15 +2,32 @@
 
 use crate::driver::Driver;
 use crate::raft::types::Raft;
+use tokio::time::{Interval, MissedTickBehavior};
+
+/// Ticks whenever the watchdog should be fed, and never if there is none.
+pub struct Timer(Option<Interval>);
+
+impl Timer {
+    pub fn new() -> Timer {
+        let mut interval = daemon::watchdog_interval().map(tokio::time::interval);
+        interval.iter_mut().for_each(|interval| interval.set_missed_tick_behavior(MissedTickBehavior::Delay));
+        Timer(interval)
+    }
+
+    pub async fn tick(&mut self) {
+        match &mut self.0 {
+            Some(interval) => _ = interval.tick().await,
+            None => std::future::pending().await,
+        }
+    }
+}
 
 /// Feeds the watchdog after each round trip through the driver and Raft's core task. Returns when one has stopped.
 pub async fn feed(driver: Driver, raft: Raft) {
-    let Some(interval) = daemon::watchdog_interval() else { return };
-    loop {
-        tokio::time::sleep(interval).await;
-        if driver.read(|_| ()).await.is_err() || raft.with_raft_state(|_| ()).await.is_err() {
-            return;
-        }
+    let mut timer = Timer::new();
+    while timer.0.is_some() && driver.read(|_| ()).await.is_ok() && raft.with_raft_state(|_| ()).await.is_ok()
+    {
         daemon::notify_alive();
+        timer.tick().await;
     }
 }

@@ -9,6 +9,7 @@ use super::leadership::Leadership;
 use super::quorum::{self, Peer};
 use crate::access::issuer::Issuer;
 use crate::access::upstream::Upstream;
+use crate::driver::Driver;
 use crate::raft::network::{Transport, cluster_bytes};
 use crate::raft::types::{MetadId, Metrics, Raft};
 use api::v1::cluster_service_client::ClusterServiceClient;
@@ -36,6 +37,7 @@ pub struct Members {
     /// This metad's advertised address.
     pub address: String,
     pub raft: Raft,
+    pub driver: Driver,
     pub leadership: Leadership,
     pub transport: Transport,
     pub issuer: Issuer,
@@ -178,13 +180,19 @@ impl Members {
         let mut peers = self.peers(&metrics);
         let responses =
             self.contact(peers.values().map(|peer| (peer.id, peer.address.clone())).collect()).await;
+        let roster = self.driver.roster();
+        // A metad has the name of its host's node. Their addresses differ if there is a separate storage network.
+        let is_on = |peer: &Peer, name: &str, address: &str| {
+            roster.access.metads().get(&peer.id).is_some_and(|metad| metad.name == name)
+                || quorum::is_same_host(&peer.address, address)
+        };
         for peer in peers.values_mut() {
-            let may_stop = stop.in_maintenance.iter().any(|(_, address)| quorum::is_on(peer, address));
+            let may_stop = stop.in_maintenance.iter().any(|(name, address)| is_on(peer, name, address));
             if may_stop || responses[&peer.id].is_none() {
                 peer.unresponsive = Some(Duration::ZERO);
             }
         }
-        quorum::needed_at(&stop.address, voter_sets(&metrics), &peers)
+        quorum::needed(|peer| is_on(peer, &stop.name, &stop.address), voter_sets(&metrics), &peers)
     }
 
     /// Asks the metads at these addresses about themselves. The result is `None` for one that does not respond.
@@ -265,7 +273,9 @@ impl Members {
     /// Adds a voter, or changes the address of an existing one. A new member first catches up as a learner.
     pub async fn add(&self, id: MetadId, address: &str) -> Result<(), Status> {
         self.leadership.confirm().await?;
-        self.verify(id, address).await?;
+        let build = crate::versions::build_of(&self.verify(id, address).await?);
+        let admitted = self.driver.read(move |state| state.admit_build("metad", &build)).await;
+        admitted.map_err(super::node::shutting_down)?.map_err(|refusal| super::cluster::refused(&refusal))?;
         let node = BasicNode::new(address);
         let metrics = self.leadership.metrics();
         let membership = metrics.membership_config.membership();

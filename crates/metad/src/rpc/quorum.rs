@@ -96,23 +96,16 @@ pub fn missing_without(
     ((rest.len() - missing.len()) * 2 <= rest.len()).then_some(missing)
 }
 
-/// Returns whether the metad is on the same machine as the node at `address`.
-///
-/// Machines are identified by the host part of their addresses. Loopback addresses are ignored, because
-/// processes on a development cluster are stopped individually.
-pub fn is_on(peer: &Peer, address: &str) -> bool {
+/// Returns whether two addresses have the same host part. Loopback addresses never do, because the processes of a
+/// development cluster are stopped individually.
+pub fn is_same_host(first: &str, second: &str) -> bool {
     let host = |a: &str| a.rsplit_once(':').map(|(host, _)| host.trim_matches(['[', ']']).to_owned());
-    host(address).is_some_and(|machine| !is_loopback(&machine) && host(&peer.address) == Some(machine))
+    host(first).is_some_and(|machine| !is_loopback(&machine) && host(second) == Some(machine))
 }
 
-/// Returns the metads on the same machine as the node at `address`, if the other metads have no majority
-/// without them.
-pub fn needed_at(
-    address: &str,
-    configs: &[BTreeSet<MetadId>],
-    peers: &BTreeMap<MetadId, Peer>,
-) -> Vec<MetadId> {
-    let on_machine = |id: &MetadId| peers.get(id).is_some_and(|peer| is_on(peer, address));
+/// Returns the voters that are about to be stopped, if the other metads have no majority without them.
+pub fn needed(is_stopping: impl Fn(&Peer) -> bool, configs: &[BTreeSet<MetadId>], peers: &BTreeMap<MetadId, Peer>) -> Vec<MetadId> {
+    let on_machine = |id: &MetadId| peers.get(id).is_some_and(&is_stopping);
     let is_majority = |config: &BTreeSet<MetadId>| {
         let good = config
             .iter()
@@ -144,6 +137,10 @@ mod tests {
             unresponsive: unresponsive.contains(&id).then_some(Duration::from_secs(4)),
         };
         (vec![(1..=n).collect()], (1..=n).map(|id| (id, peer(id))).collect())
+    }
+
+    fn needed_at(address: &str, configs: &[BTreeSet<MetadId>], peers: &BTreeMap<MetadId, Peer>) -> Vec<MetadId> {
+        needed(|peer| is_same_host(&peer.address, address), configs, peers)
     }
 
     fn codes(checks: &[v1::HealthCheck]) -> Vec<&str> {
