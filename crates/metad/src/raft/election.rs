@@ -29,7 +29,7 @@ use tonic::Status;
 const UNREACHABLE_ROUNDS: u32 = 5;
 
 /// The payload of a probe.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 struct Probe {
     /// The sender's address in its own membership. The receiver's membership may be older.
     address: String,
@@ -40,7 +40,7 @@ struct Probe {
 }
 
 /// The response to a probe.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 enum Verdict {
     /// The receiver cannot connect to the sender.
     Unreachable,
@@ -289,4 +289,29 @@ fn caught_up(metrics: &Metrics) -> impl Iterator<Item = MetadId> {
     let matched = |id: &MetadId| Some(metrics.replication.as_ref()?.get(id)?.as_ref()?.index);
     let others = metrics.membership_config.voter_ids().filter(|id| *id != metrics.id);
     others.filter(move |id| matched(id) == metrics.last_log_index)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::network::SnapshotCall;
+    use crate::raft::types::Types;
+    use openraft::raft::{
+        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    };
+
+    fn check<T: std::fmt::Debug + Serialize + serde::de::DeserializeOwned>(name: &'static str) {
+        let level = proto::compat::SUPPORTED.max.0;
+        let format = fixtures::Format::<T>::postcard(name, level, |bytes| decode(bytes).ok());
+        format.check_complete(&fixtures::samples(), |_| level);
+    }
+
+    /// Most of these types are openraft's, so an update of that library could change them.
+    #[test]
+    fn released_raft_messages_are_unchanged() {
+        check::<(Probe, Verdict)>("raft-probe");
+        check::<(AppendEntriesRequest<Types>, AppendEntriesResponse<MetadId>)>("raft-append");
+        check::<(VoteRequest<MetadId>, VoteResponse<MetadId>)>("raft-vote");
+        check::<(SnapshotCall, SnapshotResponse<MetadId>)>("raft-snapshot");
+    }
 }

@@ -367,7 +367,7 @@ impl IntoStreaming for StorageIOError {
 }
 
 /// The payload of the first message of a snapshot stream.
-#[derive(Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct SnapshotCall {
     pub vote: Vote,
     pub meta: SnapshotMeta,

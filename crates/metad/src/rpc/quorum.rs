@@ -104,7 +104,11 @@ pub fn is_same_host(first: &str, second: &str) -> bool {
 }
 
 /// Returns the voters that are about to be stopped, if the other metads have no majority without them.
-pub fn needed(is_stopping: impl Fn(&Peer) -> bool, configs: &[BTreeSet<MetadId>], peers: &BTreeMap<MetadId, Peer>) -> Vec<MetadId> {
+pub fn needed(
+    is_stopping: impl Fn(&Peer) -> bool,
+    configs: &[BTreeSet<MetadId>],
+    peers: &BTreeMap<MetadId, Peer>,
+) -> Vec<MetadId> {
     let on_machine = |id: &MetadId| peers.get(id).is_some_and(&is_stopping);
     let is_majority = |config: &BTreeSet<MetadId>| {
         let good = config
@@ -139,7 +143,11 @@ mod tests {
         (vec![(1..=n).collect()], (1..=n).map(|id| (id, peer(id))).collect())
     }
 
-    fn needed_at(address: &str, configs: &[BTreeSet<MetadId>], peers: &BTreeMap<MetadId, Peer>) -> Vec<MetadId> {
+    fn needed_at(
+        address: &str,
+        configs: &[BTreeSet<MetadId>],
+        peers: &BTreeMap<MetadId, Peer>,
+    ) -> Vec<MetadId> {
         needed(|peer| is_same_host(&peer.address, address), configs, peers)
     }
 
