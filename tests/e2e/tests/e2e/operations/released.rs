@@ -76,7 +76,9 @@ fn released_drives_streams_and_backups_are_readable() -> Result<()> {
     for backup in fixtures::released("metadata.backup") {
         std::fs::copy(backup, cluster.path("metadata.backup"))?;
         replace_all_metads(&cluster, "all", "cluster restore metadata.backup")?;
-        assert_eq!(cluster.volumes()?, ["v", "clone"]);
+        let mut volumes = cluster.volumes()?;
+        volumes.sort();
+        assert_eq!(volumes, ["clone", "v"]);
         assert_eq!(cluster.snapshots("v")?, ["v@s"]);
     }
     cluster.destroy()

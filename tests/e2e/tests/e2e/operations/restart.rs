@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::{UnixDatagram, UnixListener};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 /// The longest pause that a restart may cause.
@@ -20,15 +21,22 @@ const BLOCKS: u64 = 64;
 struct Supervisor<'a> {
     cluster: &'a Cluster,
     socket: UnixListener,
-    notifications: UnixDatagram,
+    notifications: mpsc::Receiver<String>,
 }
 
 impl Supervisor<'_> {
     /// Stops the blockd that `dev up` has started, and binds its socket.
     fn take_over(cluster: &Cluster) -> Result<Supervisor<'_>> {
         cluster.signal("n1", "TERM")?;
-        let notifications = UnixDatagram::bind(cluster.path("notify"))?;
-        notifications.set_read_timeout(Some(Duration::from_secs(60)))?;
+        let socket = UnixDatagram::bind(cluster.path("notify"))?;
+        let (sender, notifications) = mpsc::channel();
+        // blockd would block if the socket's queue filled up.
+        std::thread::spawn(move || {
+            let mut bytes = [0; 64];
+            while let Ok(len) = socket.recv(&mut bytes)
+                && sender.send(String::from_utf8_lossy(&bytes[..len]).into_owned()).is_ok()
+            {}
+        });
         Ok(Supervisor { cluster, socket: UnixListener::bind(cluster.nbd_socket("n1"))?, notifications })
     }
 
@@ -46,13 +54,10 @@ impl Supervisor<'_> {
     }
 
     fn wait_for(&self, notification: &str) -> Result<()> {
-        let mut bytes = [0; 64];
-        loop {
-            let len = self.notifications.recv(&mut bytes).with_context(|| format!("no {notification}"))?;
-            if bytes[..len].starts_with(notification.as_bytes()) {
-                return Ok(());
-            }
-        }
+        let mut received =
+            std::iter::from_fn(|| self.notifications.recv_timeout(Duration::from_secs(60)).ok());
+        ensure!(received.any(|text| text.starts_with(notification)), "blockd has not sent {notification}");
+        Ok(())
     }
 }
 
