@@ -202,7 +202,9 @@ impl MetaState {
     /// Describes an operation as a noun phrase. Returns `None` for routine ones that have changed nothing.
     fn describe_request(&self, op: &Op) -> Option<String> {
         Some(match op {
-            Op::NodeRegister { .. } | Op::DriveAdd { .. } | Op::Access(_) => return None,
+            Op::NodeRegister { .. } | Op::NodeBuild { .. } | Op::DriveAdd { .. } | Op::Access(_) => {
+                return None;
+            }
             Op::SnapshotCreate { items, .. } => {
                 let names =
                     items.iter().map(|item| format!("{}@{}", self.branch_name(item.branch), item.name));
