@@ -78,7 +78,7 @@ impl Listener {
     }
 }
 
-/// Returns the connections of a server that authenticates nobody, for tonic's `serve_with_incoming`.
+/// Returns the connections of a server without authentication, for tonic's `serve_with_incoming`.
 ///
 /// # Panics
 /// Panics outside a Tokio runtime.

@@ -53,7 +53,7 @@ fn flood(address: &str, start: &[u8]) -> Vec<TcpStream> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_and_half_open_connections_cost_little_and_lock_nobody_out() {
+async fn idle_and_half_open_connections_cost_little_and_block_no_client() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
     let dir = tempfile::tempdir().unwrap();
