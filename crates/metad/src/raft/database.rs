@@ -421,8 +421,16 @@ mod tests {
             let (rows, applied) = db.load().unwrap();
             let stored = meta::MetaState::load(rows).unwrap();
             assert!(stored.volume_named("v").is_some() && db.vote().unwrap().is_some());
-            let mut replayed = meta::MetaState::new();
-            for entry in db.log(..=applied.last.unwrap().index, usize::MAX).unwrap() {
+            // A cluster begins with a Raft snapshot, and its log continues from there.
+            let snapshots = crate::raft::snapshot::Snapshots::open(&dir.path().join("snapshots")).unwrap();
+            let (start, rows) =
+                crate::raft::snapshot::read(&snapshots.current().unwrap().unwrap().1).unwrap();
+            let mut replayed = meta::MetaState::load(rows).unwrap();
+            assert!(replayed.volumes().is_empty());
+            for entry in db
+                .log(start.last_log_id.unwrap().index + 1..=applied.last.unwrap().index, usize::MAX)
+                .unwrap()
+            {
                 let index = crate::raft::state_machine::to_index(entry.log_id);
                 match entry.payload {
                     openraft::EntryPayload::Normal(command) => {

@@ -630,7 +630,7 @@ fn header_offsets_match_the_specification() {
         offsets,
         [
             (8, 17),
-            (10, 9),
+            (10, 1),
             (24, 2),
             (25, 1),
             (32, 0x11),

@@ -14,10 +14,10 @@ fn commands(verb: &str, ranges: &[&str]) -> Vec<String> {
     ranges.iter().map(|range| format!("{verb} {range}")).collect()
 }
 
-fn pack(cluster: &Cluster, archive: &Path, dir: &str, file: &str) -> Result<()> {
+fn pack(cluster: &Cluster, archive: &Path, dir: &str, files: &str) -> Result<()> {
     let mut tar = cluster.program("tar");
     tar.words("--sparse --owner=0 --group=0 -czf").arg(archive).arg("-C").arg(cluster.dir().join(dir));
-    tar.arg(file).run().map(drop)
+    tar.words(files).run().map(drop)
 }
 
 fn record(host: &Host, dir: &Path) -> Result<()> {
@@ -50,7 +50,7 @@ fn record(host: &Host, dir: &Path) -> Result<()> {
         std::fs::write(dir.join(file), std::fs::read(cluster.path(file))?)?;
     }
     pack(&cluster, &dir.join("drive.tar.gz"), "n1", "drive0")?;
-    pack(&cluster, &dir.join("metad.tar.gz"), "m1/state", "metad.redb")?;
+    pack(&cluster, &dir.join("metad.tar.gz"), "m1/state", "metad.redb snapshots")?;
     cluster.destroy()
 }
 
