@@ -137,9 +137,8 @@ impl Tree {
     fn add_programs(&self, bin_dir: &Path) -> Result<()> {
         let (bin, manual) = (self.directory("usr/bin")?, self.directory("usr/share/man/man1")?);
         for program in PROGRAMS {
-            // Symbols stay, because they make backtraces and profiles readable.
             let mut strip = Command::new("strip");
-            strip.words("--strip-debug --remove-section=.comment -o").arg(bin.join(program));
+            strip.words("--strip-unneeded --remove-section=.comment -o").arg(bin.join(program));
             strip.arg(bin_dir.join(program)).run()?;
             Command::new(bin.join(program)).arg("--write-manual").arg(&manual).run()?;
         }

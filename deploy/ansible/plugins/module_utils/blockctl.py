@@ -26,7 +26,16 @@ def try_run(module, args, stdin=None):
     )
     if status == 0:
         return json.loads(output)
-    raise BlockctlError("`blockctl %s` failed: %s" % (" ".join(args), error.strip() or output.strip()))
+    raise BlockctlError("`blockctl %s` failed: %s" % (" ".join(args), describe(error) or output.strip()))
+
+
+def describe(error):
+    """Returns the text of the JSON error with which a command's standard error ends."""
+    try:
+        fields = json.loads(error[error.index("{"):])
+    except ValueError:
+        return error.strip()
+    return "; ".join(fields[key] for key in ("code", "message", "cause", "remedy") if fields.get(key))
 
 
 def run(module, args, stdin=None):

@@ -90,7 +90,7 @@ fn check_confinement(host: &Host) -> Result<()> {
     }
 
     let query = |groups: &str| {
-        host.shell(&format!("setpriv --reuid nobody --regid nogroup {groups} qemu-img info {}", uri("data")))
+        host.shell(&format!("setpriv --reuid 65534 --regid 65534 {groups} qemu-img info {}", uri("data")))
     };
     query("--clear-groups").outcome()?.exit_code(1)?.mentions(&["Permission denied"])?;
     query("--groups $(getent group blockd | cut -d: -f3)").run().map(drop)
