@@ -1,4 +1,4 @@
-//! Tests of the Debian package and the Ansible collection. All need root and minutes, and are `#[ignore]`d.
+//! Tests of the Debian package and the Ansible collection. Nearly all need root and minutes, and are `#[ignore]`d.
 //!
 //! ```text
 //! cargo xtask hosts                  build the packages and run all tests
@@ -8,6 +8,7 @@
 mod ansible;
 mod guest;
 mod package;
+mod samples;
 
 use anyhow::{Context, Result, ensure};
 use e2e::{Json, eventually};
