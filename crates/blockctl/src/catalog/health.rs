@@ -147,6 +147,11 @@ pub const HEALTH: &[Entry] = entries! {
     /// the nodes that are down. `blockctl volume show VOLUME` shows which drives are missing.
     VOLUME_FROZEN "Volumes are waiting for drive reports"
 
+    /// These volumes were created while only one node had drives, so the loss of a drive loses their data.
+    /// They get a second and a third copy automatically when other nodes have drives. To keep one copy on
+    /// purpose and end the warning, run `blockctl volume set VOLUME copies=1`.
+    VOLUME_NOT_REPLICATED "Volumes have no second copy yet"
+
     /// Some chunks of these volumes have only one in-sync replica on a running node, and writes
     /// continue on it. If that replica's drive is lost, so are those writes: a stale replica is not
     /// used in its place. Start the nodes that are down. The warning ends when a second replica is

@@ -211,6 +211,8 @@ pub enum Op {
     Place { branch: BranchId, epoch: Epoch, items: Vec<PlaceItem> },
     /// Removes surplus replicas from chunks.
     Prune { branch: BranchId, epoch: Epoch, items: Vec<PruneItem> },
+    /// Raises a branch's automatic number of copies to what the nodes can hold.
+    CopiesRaise { branch: BranchId },
     /// Reports that a drive has erased these garbage replicas.
     ReplicasDeleted { drive: DriveId, replicas: Vec<StoredReplica> },
 

@@ -356,6 +356,7 @@ impl Service {
         check_size(geometry.size)?;
         check_chunk_shift(geometry.chunk_shift)?;
         check_copies(class.copies, class.min_in_sync)?;
+        let class = if class.automatic { class.adjusted_to(state.automatic_copies()) } else { class };
         // No plan is needed if `apply` will refuse. The refusal is left to `apply`, which recognizes
         // duplicate requests.
         let plan = if state.header().cluster.is_none() || state.volume_named(&name).is_some() {

@@ -174,6 +174,9 @@ pub struct Class {
     pub wait_when_degraded: bool,
     /// Treat every write as FUA (force unit access): acknowledge it only once it is durable.
     pub write_through: bool,
+    /// The administrator has not chosen `copies`. It starts at the number of nodes with drives and rises with that
+    /// number, up to the default. It never falls by itself.
+    pub automatic: bool,
 }
 impl Default for Class {
     fn default() -> Class {
@@ -188,6 +191,7 @@ impl Class {
             min_in_sync: min_in_sync_default(copies),
             wait_when_degraded: true,
             write_through: false,
+            automatic: false,
         }
     }
 
@@ -198,7 +202,22 @@ impl Class {
         let copies = change.copies.unwrap_or(self.copies);
         let is_default = self.min_in_sync == min_in_sync_default(self.copies);
         let implied = if is_default { min_in_sync_default(copies) } else { self.min_in_sync.min(copies) };
-        Class { copies, min_in_sync: change.min_in_sync.unwrap_or(implied), ..self }
+        let automatic = self.automatic && change.copies.is_none();
+        Class { copies, min_in_sync: change.min_in_sync.unwrap_or(implied), automatic, ..self }
+    }
+
+    /// Like [`Class::with`] for a number of copies that the cluster has chosen, not the administrator.
+    #[must_use]
+    pub(crate) fn adjusted_to(self, copies: u8) -> Class {
+        Class {
+            automatic: self.automatic,
+            ..self.with(ClassChange { copies: Some(copies), min_in_sync: None })
+        }
+    }
+
+    /// Returns whether the number of copies would rise if the cluster had more nodes with drives.
+    pub fn awaits_nodes(self) -> bool {
+        self.automatic && self.copies < COPIES_DEFAULT
     }
 }
 

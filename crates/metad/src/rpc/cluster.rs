@@ -734,7 +734,8 @@ pub fn class(args: &v1::CreateVolumeRequest) -> Result<Class, Status> {
     let too_many =
         |_| refused(&AdminRefusal::BadCopies { copies: args.copies, max: proto::limits::COPIES_MAX });
     let mut class = match u8::try_from(args.copies).map_err(too_many)? {
-        0 => Class::default(),
+        // An explicit minimum asks for redundancy that fewer copies might not provide.
+        0 => Class { automatic: args.min_in_sync == 0, ..Class::default() },
         n => Class::of_copies(n),
     };
     if args.min_in_sync != 0 {

@@ -220,6 +220,7 @@ pub fn volume(view: VolumeView) -> v1::Volume {
         copies: view.class.copies.into(),
         min_in_sync: view.class.min_in_sync.into(),
         min_in_force: view.min_in_force.into(),
+        copies_will_rise: view.class.awaits_nodes(),
         inherited_copies: view.inherited_copies.map(u32::from),
         write_through: view.class.write_through,
         wait_when_degraded: view.class.wait_when_degraded,

@@ -1,10 +1,11 @@
 //! `blockctl volume create`, `clone` and `rollback`. Each creates a new set of replicas and waits for them.
 
+use super::show::fetch;
 use super::wait::wait_until_ready;
 use crate::commands::snapshot::SEAL_TIMEOUT;
 use crate::context::Context;
 use crate::error::Result;
-use crate::output::{Output, count, exact_size};
+use crate::output::{Output, count, exact_size, text_if};
 use crate::values::SnapshotName;
 use api::v1;
 use client::control::{Control, Rpc, request_id};
@@ -54,9 +55,10 @@ pub struct Create {
     /// Size of the volume: a multiple of 512 bytes from 4 KiB to 16 TiB.
     #[arg(long, value_parser = parse_size)]
     size: u64,
-    /// Number of replicas, from 1 to 5. Each is stored on a different node.
-    #[arg(long, value_name = "N", default_value_t = 3)]
-    copies: u32,
+    /// Number of replicas, from 1 to 5. Each is stored on a different node [default: 3. While fewer nodes have
+    /// drives, and without --min-in-sync, one per node, rising to 3 as nodes are added]
+    #[arg(long, value_name = "N")]
+    copies: Option<u32>,
     /// Size of the chunks in which the volume is spread over the nodes: a power of two from 16 MiB to 4 GiB
     /// [default: 256MiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
@@ -68,13 +70,16 @@ pub struct Create {
 impl Create {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let Create { name, size, copies, chunk_size, options } = self;
-        let volume = format!("volume {name} ({}, {})", exact_size(size), count(copies, "replica"));
-        let change = context.change(&format!("create {volume}"))?;
+        let describe = |copies: Option<u32>| {
+            let replicas = copies.map(|copies| format!(", {}", count(copies, "replica"))).unwrap_or_default();
+            format!("volume {name} ({}{replicas})", exact_size(size))
+        };
+        let change = context.change(&format!("create {}", describe(copies)))?;
         // In this request and in the one for a clone, 0 selects metad's default.
         let request = v1::CreateVolumeRequest {
             name: name.clone(),
             size,
-            copies,
+            copies: copies.unwrap_or(0),
             chunk_bytes: chunk_size.unwrap_or(0),
             min_in_sync: options.min_in_sync.unwrap_or(0),
             write_through: options.write_through,
@@ -89,8 +94,12 @@ impl Create {
         if !options.no_wait {
             wait_until_ready(change.control(), &name).await?;
         }
-        let json = json!({"name": name, "id": id, "size_bytes": size, "ready": !options.no_wait});
-        Ok(Output::new("volume.create/1", json, format!("Created {volume}")))
+        let v1::Volume { copies, copies_will_rise, .. } = fetch(change.control(), &name).await?;
+        let json =
+            json!({"name": name, "id": id, "size_bytes": size, "copies": copies, "ready": !options.no_wait});
+        let rise =
+            text_if(copies_will_rise, "\nIt gets up to 3 replicas automatically when more nodes have drives");
+        Ok(Output::new("volume.create/1", json, format!("Created {}{rise}", describe(Some(copies)))))
     }
 }
 

@@ -149,11 +149,12 @@ fn replication_text(volume: &v1::Volume) -> String {
     let writes = if volume.wait_when_degraded { "block" } else { "fail" };
     let pending = text_if(min_in_force < min_in_sync, format!("; {min_in_sync} once the resync has ended"));
     let write_through = text_if(volume.write_through, ", write-through");
+    let rise = text_if(volume.copies_will_rise, ", rising to 3 as nodes are added");
     let inherited = volume.inherited_copies.filter(|inherited| *inherited < copies);
     let inherited =
         inherited.map(|n| format!(", but only {n} of the data in its parent")).unwrap_or_default();
     format!(
-        "{copies} (writes {writes} with fewer than {min_in_force} in sync{pending}){write_through}{inherited}"
+        "{copies}{rise} (writes {writes} with fewer than {min_in_force} in sync{pending}){write_through}{inherited}"
     )
 }
 
@@ -256,6 +257,7 @@ fn to_json(volume: &v1::Volume, chunks: &[v1::Chunk], names: &NodeNames) -> Valu
         "size_bytes": volume.size, "chunk_bytes": volume.chunk_bytes, "chunk_count": volume.chunks,
         "copies": volume.copies, "min_in_sync": volume.min_in_sync, "write_through": volume.write_through,
         "min_in_force": volume.min_in_force, "inherited_copies": volume.inherited_copies,
+        "copies_will_rise": volume.copies_will_rise,
         "wait_when_degraded": volume.wait_when_degraded, "unhealthy_chunks": volume.unhealthy_chunks,
         "lowest_in_sync": volume.lowest_in_sync, "unhealthy_since_ms": volume.unhealthy_since_ms,
         "created_ms": volume.created_ms, "session": session, "migration": migration, "faults": faults,

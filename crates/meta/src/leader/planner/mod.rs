@@ -254,6 +254,10 @@ impl Service {
         more.extend(&state.index.sealing);
         more.extend(&state.index.unclosed);
         more.extend(state.index.jobs.keys());
+        let copies = state.automatic_copies();
+        let outgrown =
+            state.branches().iter().filter(|(_, row)| row.class.automatic && row.class.copies < copies);
+        more.extend(outgrown.map(|(branch, _)| branch));
         let next: Vec<BranchId> =
             more.range(from..).chain(more.range(..from)).copied().take(BRANCHES_MAX).collect();
         if let Some(last) = next.last() {
@@ -292,7 +296,7 @@ impl Service {
         self.planner.planned.retain(|_, t| now < *t + BRANCH_INTERVAL);
     }
 
-    /// Proposes the next step for one branch: clearing or making an assignment, healing, or balancing.
+    /// Proposes the next step for one branch: raising its copies, changing its assignment, healing, or balancing.
     fn plan_branch(
         &mut self,
         state: &MetaState,
@@ -301,6 +305,10 @@ impl Service {
         placer: &mut Placer,
     ) {
         let Some(row) = state.branches().get(&branch).filter(|_| !state.is_frozen(branch)) else { return };
+        if state.raised_copies(branch).is_some() {
+            self.propose_internal(ProposalKey::Branch(branch), Op::CopiesRaise { branch });
+            return;
+        }
         let needed = self.needs_session(state, branch, row, conditions, placer);
         let served = self.serving_session(state, branch, row);
         if !needed {

@@ -49,6 +49,7 @@ impl Service {
         frozen_checks(state, &mut checks);
         self.stall_checks(state, &mut checks);
         self.volume_checks(&totals, &mut checks);
+        checks.extend(unreplicated_check(state));
         self.node_checks(state, &conditions, &mut checks);
         checks.extend(maintenance_checks(state));
         self.drive_checks(state, &conditions, &mut checks);
@@ -306,6 +307,19 @@ fn maintenance_checks(state: &MetaState) -> impl Iterator<Item = HealthCheck> {
             "its replicas are not rebuilt until you run blockctl node maintenance off {}",
             node.name
         ),
+    })
+}
+
+/// Warns of volumes that have one copy for lack of nodes. An administrator who chose one copy needs no warning.
+fn unreplicated_check(state: &MetaState) -> Option<HealthCheck> {
+    let classes = state.volumes().values().map(|volume| state.branches()[&volume.branch].class);
+    let volumes = classes.filter(|class| class.automatic && class.copies == 1).count();
+    (volumes > 0).then(|| HealthCheck {
+        health: Health::Warn,
+        code: "VOLUME_NOT_REPLICATED".into(),
+        message: format!("{} stored on one node only", counted(volumes, "volume")),
+        since_ms: None,
+        action: "add a drive on another node, and a second copy is created automatically".into(),
     })
 }
 

@@ -3,6 +3,9 @@
 //! The command only records the new class. The planner then adds replicas or marks surplus ones as leaving,
 //! and the session resyncs or removes them.
 //!
+//! A volume whose number of copies is *automatic* gets the same change from the planner when nodes arrive. The planner
+//! raises each branch by itself, because the parents of clones may be in the trash.
+//!
 //! # Invariants
 //!
 //! - A change applies to all branches of the volume, so snapshots from before a rollback follow it.
@@ -18,6 +21,7 @@ use crate::state::changelog::Change;
 use crate::state::event::EventKind;
 use crate::state::model::{Class, ClassChange, Drive, Phase};
 use crate::state::rows::Key;
+use proto::limits::COPIES_DEFAULT;
 use proto::{BranchId, ChunkIndex, Configuration, NodeId, VolumeId};
 use std::collections::BTreeSet;
 
@@ -51,11 +55,37 @@ impl MetaState {
         Ok(AdminResponse::Done)
     }
 
-    /// Checks that `copies` nodes can hold a replica. Nodes that are down count, because they get theirs when
-    /// they return.
+    pub(super) fn apply_copies_raise(&mut self, at: u64, branch: BranchId) -> bool {
+        let Some(copies) = self.raised_copies(branch) else { return false };
+        let class = self.branches[&branch].class.adjusted_to(copies);
+        self.set_class(branch, class);
+        self.update_branch_health(at, branch);
+        let (name, min_in_sync) = (self.branch_name(branch), class.min_in_sync);
+        self.log_event(at, EventKind::VolumeClassChanged { name, copies, min_in_sync });
+        true
+    }
+
+    /// Returns the branch's new number of copies if that is automatic and can be raised now.
+    pub(crate) fn raised_copies(&self, branch: BranchId) -> Option<u8> {
+        let row = self.branches.get(&branch)?;
+        let may_change = row.class.awaits_nodes() && row.phase == Phase::Ready && !self.is_frozen(branch);
+        may_change.then(|| self.automatic_copies()).filter(|copies| *copies > row.class.copies)
+    }
+
+    /// Returns the number of copies that a volume gets unless the administrator chooses one.
+    pub(crate) fn automatic_copies(&self) -> u8 {
+        u8::try_from(self.storage_nodes().len()).unwrap_or(u8::MAX).clamp(1, COPIES_DEFAULT)
+    }
+
+    /// Returns the nodes that can hold a replica. Nodes that are down count, because they get theirs when they
+    /// return.
+    fn storage_nodes(&self) -> BTreeSet<NodeId> {
+        self.drives.values().filter(|drive| self.is_in_service(drive)).map(|drive| drive.node).collect()
+    }
+
+    /// Checks that `copies` nodes can hold a replica.
     fn check_enough_nodes(&self, copies: u8) -> Result<(), AdminRefusal> {
-        let nodes: BTreeSet<NodeId> =
-            self.drives.values().filter(|drive| self.is_in_service(drive)).map(|drive| drive.node).collect();
+        let nodes = self.storage_nodes();
         if nodes.len() >= usize::from(copies) {
             return Ok(());
         }

@@ -88,7 +88,7 @@ impl MetaState {
             | Op::Created { .. }
             | Op::UnflushedLost { .. }
             | Op::LossAcceptanceExpired { .. } => self.dispatch_session(at, op),
-            Op::Assign { .. } | Op::Place { .. } | Op::Prune { .. } => {
+            Op::Assign { .. } | Op::Place { .. } | Op::Prune { .. } | Op::CopiesRaise { .. } => {
                 Response::Internal(self.dispatch_planned(at, op))
             }
             Op::ReplicasDeleted { drive, replicas } => {

@@ -18,6 +18,7 @@ impl MetaState {
             Op::Assign { branch, epoch, node } => self.apply_assign(*branch, *epoch, *node),
             Op::Place { branch, epoch, items } => self.apply_place(at, *branch, *epoch, items),
             Op::Prune { branch, epoch, items } => self.apply_prune(at, *branch, *epoch, items),
+            Op::CopiesRaise { branch } => self.apply_copies_raise(at, *branch),
             _ => unreachable!("the caller matched the variant"),
         }
     }

@@ -16,7 +16,7 @@ use crate::state::apply::nodes::confirm_mounts;
 use crate::state::changelog::Change;
 use crate::state::chunks::Chunks;
 use crate::state::event::EventKind;
-use crate::state::model::{ClassChange, DownCause, Node, Phase, Snapshot, SnapshotState};
+use crate::state::model::{DownCause, Node, Phase, Snapshot, SnapshotState};
 use crate::state::rows::Key;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::inventory::BranchInventory;
@@ -251,7 +251,7 @@ impl MetaState {
         let found = chunks.iter().map(staying).max().and_then(|n| u8::try_from(n).ok());
         let class = self.branches[&branch].class;
         if let Some(copies) = found.map(|n| n.min(COPIES_MAX)).filter(|n| *n > class.copies) {
-            self.set_class(branch, class.with(ClassChange { copies: Some(copies), min_in_sync: None }));
+            self.set_class(branch, class.adjusted_to(copies));
         }
     }
 

@@ -259,3 +259,50 @@ fn a_minimum_that_is_not_the_default_survives_a_change_of_copies() {
     };
     assert_eq!([after(3, 2, 2), after(2, 1, 3), after(3, 3, 2), after(3, 3, 5)], [1, 2, 2, 3]);
 }
+
+fn create_automatic(fleet: &mut Fleet, name: &str) {
+    let (class, chunk_shift) = (Class { automatic: true, ..Class::default() }, Some(24));
+    perform(
+        fleet,
+        AdminRequest::VolumeCreate { name: name.into(), size: 32 << 20, chunk_shift, class, prefer: None },
+    );
+    until_ready(fleet, name);
+}
+
+#[test]
+fn automatic_copies_follow_the_nodes_up_to_three_for_all_branches() {
+    let mut fleet = Fleet::new(1);
+    create_automatic(&mut fleet, "v");
+    perform(&mut fleet, snapshot_request("v", "a", 1));
+    perform(&mut fleet, clone_request(Some("a"), "clone", 2));
+    perform(&mut fleet, rollback());
+    until_ready(&mut fleet, "v");
+    assert!(fleet.status().checks.iter().any(|check| check.code == "VOLUME_NOT_REPLICATED"));
+    for (node, copies, minimum) in [(2, 2, 1), (3, 3, 2), (4, 3, 2)] {
+        fleet.add(node);
+        fleet.run(Span::secs(3));
+        until_all_have(&mut fleet, copies);
+        assert_eq!((fleet.show("clone").class.copies, fleet.show("v").min_in_force), (copies, minimum));
+        fleet.run(Span::secs(10));
+        assert_eq!(fleet.status().health, Health::Ok);
+    }
+}
+
+#[test]
+fn a_chosen_number_of_copies_does_not_rise() {
+    let mut fleet = Fleet::new(2);
+    create_automatic(&mut fleet, "pinned");
+    create_automatic(&mut fleet, "automatic");
+    set(&mut fleet, "pinned", 2).expect("the change is accepted");
+    fleet.add(3);
+    fleet.run(Span::secs(5));
+    assert_eq!(["pinned", "automatic"].map(|name| fleet.show(name).class.copies), [2, 3]);
+}
+
+#[test]
+fn a_node_that_is_down_does_not_lower_the_automatic_copies() {
+    let mut fleet = Fleet::new(3);
+    fleet.kill_until_down(3, 10);
+    create_automatic(&mut fleet, "v");
+    assert_eq!((fleet.show("v").class.copies, fleet.show("v").min_in_force), (3, 2));
+}
