@@ -1,5 +1,6 @@
 //! Process infrastructure that blockd and metad share. It knows nothing about storage or clusters.
 //!
+//! - [`Address`] is a configured IP address or host name with a port, and [`Resolver`] resolves those of peers.
 //! - [`config`] loads a TOML file and reports errors with the offending key.
 //! - [`files`] locks and durably replaces the files of a state directory.
 //! - [`logging`] writes rate-limited logfmt or JSON lines to stderr.
@@ -10,12 +11,15 @@
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
 
+mod address;
 pub mod config;
 pub mod files;
 mod log_rotation;
 pub mod logging;
 pub mod metrics;
 pub mod priority;
+
+pub use address::{Address, Resolver};
 
 use sd_notify::NotifyState;
 use serde::{Deserialize, Serialize};
