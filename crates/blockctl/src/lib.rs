@@ -14,6 +14,7 @@
 //! | `output`, `progress`, `error` | formatting of results, progress and errors |
 //! | `values` | parsers for argument values |
 //! | `admin` | connections to a node's admin socket |
+//! | `host` | the commands that set up, check and reset the host that they run on |
 //! | `transfer` | `snapshot diff`, `export` and `import`, which move data over NBD |
 //! | `catalog` | the explanation of every error code and health code |
 //! | [`dev`] | a development cluster of local processes |
@@ -36,6 +37,7 @@ mod commands;
 mod context;
 pub mod dev;
 mod error;
+mod host;
 pub mod load;
 mod output;
 mod progress;

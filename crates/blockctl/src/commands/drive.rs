@@ -15,9 +15,14 @@ use std::path::PathBuf;
 #[derive(clap::Subcommand, Debug)]
 #[command(infer_subcommands = true)]
 pub enum Command {
-    /// List the drives of all nodes.
-    #[command(visible_alias = "ls", after_help = examples!("drive list"))]
-    List,
+    /// List the drives of all nodes, or the devices of this host that could become drives.
+    #[command(visible_alias = "ls", after_help = examples!("drive list", "drive list --available"))]
+    List {
+        /// List the block devices of this host instead, with the reason why a device cannot be added. This needs
+        /// no cluster.
+        #[arg(long)]
+        available: bool,
+    },
     /// Show a drive's state, usage and scrub progress.
     #[command(after_help = examples!("drive show 3fa8"))]
     Show {
@@ -55,7 +60,8 @@ pub enum Command {
 impl Command {
     pub async fn run(self, context: &Context) -> Result<Output> {
         match self {
-            Command::List => Ok(format_list(&list(context).await?)),
+            Command::List { available: false } => Ok(format_list(&list(context).await?)),
+            Command::List { available: true } => list_available(),
             Command::Show { drive } => Ok(format_drive(&find(context, &drive).await?)),
             Command::Add(args) => args.run(context).await,
             Command::Drain { drive, drain } => {
@@ -154,6 +160,28 @@ impl Add {
 
 async fn list(context: &Context) -> Result<Vec<v1::Drive>> {
     Ok(context.control()?.call(v1::ListDrivesRequest {}, Rpc::list_drives).await?.drives)
+}
+
+fn list_available() -> Result<Output> {
+    let devices = blockdev::inventory::list().map_err(|error| CliError::io("the block devices", &error))?;
+    let json = Value::from_iter(devices.iter().map(|device| {
+        json!({
+            "path": device.path.display().to_string(), "model": device.model, "serial": device.serial,
+            "size_bytes": device.size, "signature": device.signature, "available": device.reason.is_none(),
+            "reason": device.reason,
+        })
+    }));
+    let rows = devices.into_iter().map(|device| {
+        [
+            device.path.display().to_string(),
+            device.model.unwrap_or_default(),
+            device.serial.unwrap_or_default(),
+            format_size(device.size),
+            device.reason.map_or("yes".into(), |reason| format!("no: {reason}")),
+        ]
+    });
+    let text = table(&["PATH", "MODEL", "SERIAL", "SIZE", "AVAILABLE"], rows);
+    Ok(Output::new("drive.available/1", json!({"devices": json}), text))
 }
 
 /// Finds the only drive whose ID starts with `query` or whose path equals it.

@@ -34,6 +34,7 @@ pub enum Command {
         #[arg(long)]
         zone: Option<String>,
     },
+    Preflight(crate::host::preflight::Preflight),
     /// Check whether a node can be stopped without making data unavailable.
     ///
     /// The answer is no if a volume would block, if a replica that shares data with the node is still being
@@ -94,6 +95,7 @@ impl Command {
             Command::List => list_nodes(context).await,
             Command::Show { node } => show(context, node).await,
             Command::Add { name, zone } => add(context, name, zone.unwrap_or_default()).await,
+            Command::Preflight(args) => args.run(context).await,
             Command::OkToStop { node } => ok_to_stop(context, node).await,
             Command::Maintenance { state, node } => maintenance(context, node, state == Switch::On).await,
             Command::Drain { node, drain } => {

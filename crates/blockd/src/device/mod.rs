@@ -6,7 +6,8 @@
 
 pub mod claims;
 pub mod scan;
-pub mod signature;
+
+pub use blockdev::signature;
 
 use crate::sys;
 use proto::DriveId;

@@ -9,6 +9,7 @@ mod drain;
 mod drives;
 mod health;
 mod just_stopped;
+mod preflight;
 mod released;
 mod restart;
 mod upgrade;
