@@ -3,6 +3,7 @@
 //! The file holds only settings that are local to the node. Cluster-wide settings are stored in metad.
 //! Validation never touches a drive or a socket. `docs/reference/configuration.md` documents every key.
 
+use daemon::Address;
 use daemon::config::{self, ConfigError};
 use hex::FromHex;
 use proto::limits::NAME_MAX;
@@ -41,17 +42,17 @@ pub struct Config {
     pub state_dir: PathBuf,
     /// Listen address for other nodes. With port 0 the kernel picks a port, which is stored in
     /// `state_dir/data.addr` and preferred at the next start.
-    pub data_address: SocketAddr,
+    pub data_address: Address,
     /// Unix socket for NBD clients.
     pub nbd_socket: PathBuf,
     /// Optional TCP listen address for NBD clients.
-    pub nbd_tcp: Option<SocketAddr>,
+    pub nbd_tcp: Option<Address>,
     /// Maximum number of simultaneous NBD connections.
     pub nbd_clients: usize,
     /// Unix socket for the admin API, `/metrics` and `/healthz`.
     pub admin_socket: PathBuf,
     /// Optional TCP listen address for `/metrics` and `/healthz`.
-    pub admin_address: Option<SocketAddr>,
+    pub admin_address: Option<Address>,
     /// Addresses of the metads, as `host:port`, in addition to those that the node has learned.
     pub metad: Vec<String>,
     /// File with further metad addresses. It is read again on SIGHUP and when a metad cannot be reached.
@@ -77,7 +78,7 @@ impl Default for Config {
             zone: String::new(),
             certificate_names: Vec::new(),
             state_dir: "/var/lib/blockd".into(),
-            data_address: SocketAddr::from(([127, 0, 0, 1], 0)),
+            data_address: SocketAddr::from(([127, 0, 0, 1], 0)).into(),
             nbd_socket: "/run/blockd/nbd.sock".into(),
             nbd_tcp: None,
             nbd_clients: DEFAULT_NBD_CLIENTS,
@@ -136,7 +137,7 @@ impl Config {
                 return Err(format!("{key}: must be 1 to {NAME_MAX} ASCII letters, digits, '-', '_' or '.'"));
             }
         }
-        if self.data_address.ip().is_unspecified() {
+        if self.data_address.is_wildcard() {
             return Err(format!(
                 "data_address: {} is a wildcard address, which other nodes cannot connect to. Use this \
                  node's own address",

@@ -22,11 +22,12 @@ use crate::state_dir::{Identity, StateDir, boot_id};
 use crate::sys;
 use anyhow::{Context, bail};
 use api::v1::RegisterRequest;
+use daemon::Address;
 use daemon::logging::FilterHandle;
 use node::NodeParams;
 use pki::{Credential, Subject};
 use proto::{DriveId, ProcessNumber};
-use std::net::{SocketAddr, TcpListener};
+use std::net::TcpListener;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -39,7 +40,8 @@ const JOIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// The listener for other nodes. It is bound first because the registration includes its address.
 struct DataListener {
     listener: TcpListener,
-    address: SocketAddr,
+    /// The address that the other nodes connect to. A host name stays a name.
+    address: Address,
 }
 
 /// The remaining listeners. They are bound only after the node has joined, so that an early client gets a
@@ -173,16 +175,16 @@ fn start_control(
 
 /// Binds a TCP port and records the address in `file`. With port 0, the previously recorded port is
 /// preferred.
-fn bind_port(state: &StateDir, file: &str, address: SocketAddr) -> anyhow::Result<(TcpListener, SocketAddr)> {
+fn bind_port(state: &StateDir, file: &str, address: &Address) -> anyhow::Result<(TcpListener, Address)> {
     let previous = state.read(file)?.and_then(|t| t.trim().parse().ok());
-    let (listener, actual) = listener::tcp(address, previous)?;
+    let (listener, actual) = listener::tcp(address.resolve()?, previous)?;
     state.write(file, &format!("{actual}\n"))?;
-    Ok((listener, actual))
+    Ok((listener, address.with_port(actual.port())))
 }
 
 fn bind_data(config: &Config, state: &StateDir) -> anyhow::Result<DataListener> {
     let (listener, address) =
-        bind_port(state, "data.addr", config.data_address).context("cannot listen on data_address")?;
+        bind_port(state, "data.addr", &config.data_address).context("cannot listen on data_address")?;
     Ok(DataListener { listener, address })
 }
 
@@ -191,17 +193,16 @@ fn bind_listeners(
     state: &StateDir,
     inherited_nbd: Option<UnixListener>,
 ) -> anyhow::Result<Listeners> {
-    let port = |file: &str, address: Option<SocketAddr>| {
-        address.map(|a| Ok(bind_port(state, file, a)?.0)).transpose()
-    };
+    let port =
+        |file: &str, address: Option<&Address>| address.map(|a| Ok(bind_port(state, file, a)?.0)).transpose();
     Ok(Listeners {
         nbd: inherited_nbd
             .map_or_else(|| listener::unix(&config.nbd_socket, 0o660), Ok)
             .context("cannot listen on nbd_socket")?,
-        nbd_port: port("nbd.addr", config.nbd_tcp)
+        nbd_port: port("nbd.addr", config.nbd_tcp.as_ref())
             .map_err(|e: anyhow::Error| e.context("cannot listen on nbd_tcp"))?,
         admin: listener::unix(&config.admin_socket, 0o600).context("cannot listen on admin_socket")?,
-        admin_port: port("admin.addr", config.admin_address)
+        admin_port: port("admin.addr", config.admin_address.as_ref())
             .map_err(|e: anyhow::Error| e.context("cannot listen on admin_address"))?,
     })
 }
@@ -211,7 +212,7 @@ fn registration(config: &Config, data: &DataListener) -> RegisterRequest {
     RegisterRequest {
         node: 0,
         cluster: Vec::new(),
-        name: config.name.clone().or_else(host_name).unwrap_or_default(),
+        name: config.name.clone().or_else(daemon::host_name).unwrap_or_default(),
         zone: config.zone.clone(),
         data_address: data.address.to_string(),
         process: 0,
@@ -220,12 +221,6 @@ fn registration(config: &Config, data: &DataListener) -> RegisterRequest {
         level_min: proto::compat::SUPPORTED.min.0.into(),
         level_max: proto::compat::SUPPORTED.max.0.into(),
     }
-}
-
-fn host_name() -> Option<String> {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
-    let short = name.trim().split('.').next()?.to_string();
-    (!short.is_empty()).then_some(short)
 }
 
 /// Determines the node id, cluster id and process number and adds them to `request`, and creates the client for

@@ -328,7 +328,9 @@ pub fn with_keepalive(endpoint: Endpoint) -> Endpoint {
 #[must_use]
 pub fn is_endpoint(text: &str) -> bool {
     text.rsplit_once(':').is_some_and(|(host, port)| {
-        !host.is_empty() && !host.contains(['/', ' ']) && port.parse::<u16>().is_ok_and(|port| port != 0)
+        // The last group of an IPv6 address without brackets would be taken for the port.
+        let is_host = host.starts_with('[') || !(host.is_empty() || host.contains(['/', ' ', ':']));
+        is_host && port.parse::<u16>().is_ok_and(|port| port != 0)
     })
 }
 

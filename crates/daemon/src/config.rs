@@ -89,7 +89,5 @@ pub fn check_log_filter(filter: &str) -> Result<(), String> {
 /// IPv6 address in brackets.
 #[must_use]
 pub fn is_endpoint(text: &str) -> bool {
-    text.rsplit_once(':').is_some_and(|(host, port)| {
-        !host.is_empty() && !host.contains(['/', ' ']) && port.parse::<u16>().is_ok_and(|port| port != 0)
-    })
+    text.parse::<crate::Address>().is_ok_and(|address| address.port() != 0)
 }

@@ -88,6 +88,13 @@ pub fn notify_alive() {
     let _ = sd_notify::notify(false, &[NotifyState::Watchdog]);
 }
 
+/// Returns this host's name without its domain.
+#[must_use]
+pub fn host_name() -> Option<String> {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
+    name.trim().split('.').next().filter(|short| !short.is_empty()).map(String::from)
+}
+
 /// Returns the wall-clock time in Unix milliseconds. It can jump, so never use it for timeouts or leases.
 #[must_use]
 pub fn wall_ms() -> u64 {

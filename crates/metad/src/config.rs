@@ -1,5 +1,6 @@
 //! Parsing and validation of `metad.toml`. `docs/reference/configuration.md` documents every key.
 
+use daemon::Address;
 use daemon::config::{self, ConfigError};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -21,12 +22,12 @@ pub struct Config {
     pub admin_socket: PathBuf,
     /// gRPC listen address for other metads, nodes and operators. With port 0 the kernel picks a port, which
     /// is stored in `state_dir/metad.addr` and reused at the next start.
-    pub address: SocketAddr,
+    pub address: Address,
     /// The `host:port` at which others reach this metad, if it differs from `address`.
     pub advertise: Option<String>,
     /// Optional listen address for `/metrics` and `/healthz`. A port picked by the kernel is stored in
     /// `state_dir/metrics.addr`.
-    pub metrics_address: Option<SocketAddr>,
+    pub metrics_address: Option<Address>,
     /// The validity of the daemons' certificates that this metad issues, in seconds, from 10 s to 100 years.
     pub certificate_lifetime_secs: u64,
     /// Interval between Raft heartbeats in milliseconds, from 20 to 5,000.
@@ -45,7 +46,7 @@ impl Default for Config {
             id: None,
             state_dir: "/var/lib/metad".into(),
             admin_socket: "/run/metad/admin.sock".into(),
-            address: SocketAddr::from(([127, 0, 0, 1], 7400)),
+            address: SocketAddr::from(([127, 0, 0, 1], 7400)).into(),
             advertise: None,
             metrics_address: None,
             certificate_lifetime_secs: YEAR_SECS,
@@ -87,7 +88,7 @@ impl Config {
         if self.id == Some(0) {
             return Err("id: must be at least 1 and unique among the cluster's metads".into());
         }
-        if self.advertise.is_none() && self.address.ip().is_unspecified() {
+        if self.advertise.is_none() && self.address.is_wildcard() {
             return Err(format!(
                 "address: {} is a wildcard address, which others cannot connect to. Set advertise = \
                  \"host:port\"",

@@ -20,9 +20,9 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::Uri;
 use axum::response::Response;
+use daemon::Address;
 use pki::Credential;
 use std::fs::Permissions;
-use std::net::SocketAddr;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -63,10 +63,10 @@ impl Host {
     /// credential or the database is unreadable.
     pub async fn open(config: &Config) -> anyhow::Result<Host> {
         let dir = StateDir::open(&config.state_dir)?;
-        let listener = bind(&dir, "metad.addr", config.address).await?;
-        let bound = listener.local_addr()?;
+        let listener = bind(&dir, "metad.addr", &config.address).await?;
+        let bound = config.address.with_port(listener.local_addr()?.port());
         let address = config.advertise.clone().unwrap_or_else(|| bound.to_string());
-        let metrics = match config.metrics_address {
+        let metrics = match &config.metrics_address {
             Some(a) => Some(bind(&dir, "metrics.addr", a).await?),
             None => None,
         };
@@ -183,8 +183,8 @@ fn bind_socket(path: &Path) -> std::io::Result<UnixListener> {
 }
 
 /// Binds `configured` and records the address in `file`. With port 0, the previously recorded port is reused.
-async fn bind(dir: &StateDir, file: &str, configured: SocketAddr) -> anyhow::Result<TcpListener> {
-    let address = dir.address(file, configured)?;
+async fn bind(dir: &StateDir, file: &str, configured: &Address) -> anyhow::Result<TcpListener> {
+    let address = dir.address(file, configured.resolve()?)?;
     let deadline = Instant::now() + BIND_WAIT;
     let listener = loop {
         match TcpListener::bind(address).await {

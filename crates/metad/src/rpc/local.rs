@@ -40,14 +40,9 @@ struct Shared {
 #[derive(Clone)]
 pub struct LocalRpc(Arc<Shared>);
 
-fn system_host_name() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    name.trim().split('.').next().unwrap_or_default().into()
-}
-
 /// Validates a host name from a request, in which it may be empty.
 fn name_or_default(name: String) -> Result<String, Status> {
-    let name = if name.is_empty() { system_host_name() } else { name };
+    let name = if name.is_empty() { daemon::host_name().unwrap_or_default() } else { name };
     meta::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
     Ok(name)
 }
@@ -73,7 +68,7 @@ impl LocalRpc {
     /// Returns the name of this host in the cluster, as far as it is known here.
     pub fn host_name(&self) -> String {
         let own = |r: &Running| Some(r.driver.roster().access.metads().get(&r.members.id)?.name.clone());
-        self.running().and_then(own).unwrap_or_else(system_host_name)
+        self.running().and_then(own).or_else(daemon::host_name).unwrap_or_default()
     }
 
     /// Starts the `Metad` with a credential that is already stored.
