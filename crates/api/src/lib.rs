@@ -34,3 +34,9 @@ pub mod v1 {
 /// The largest message is the response to an attach, which lists every chunk of a volume: up to a million
 /// chunks (16 TiB in 16 MiB chunks), each with up to 6 members of about 17 bytes.
 pub const MESSAGE_MAX: usize = 256 << 20;
+
+/// Returns how many of this many metads are voters. Four would tolerate no more failures than three.
+#[must_use]
+pub fn voters_for(metads: usize) -> usize {
+    if metads >= 5 { 5 } else { metads.min(3) }
+}

@@ -34,6 +34,7 @@ mod rpc;
 mod server;
 mod state_dir;
 mod versions;
+mod voters;
 mod watchdog;
 
 /// Version of this build.

@@ -114,6 +114,7 @@ impl Metad {
             leadership: leadership.clone(),
             transport: transport.clone(),
             peer_timeout: timeout,
+            changing: std::sync::Arc::default(),
         };
         let backups = Backups {
             id,
@@ -170,6 +171,7 @@ impl Metad {
             self.elections.hand_over().await;
             let _ = drained.send(());
         };
+        let voters = tokio::spawn(crate::voters::run(self.running.members.clone(), self.node.driver.clone()));
         let server = serve_port(listener, self.running, self.node, self.peers, stop);
         let drain_timeout = async move {
             // Watch streams never end by themselves, so a graceful shutdown needs a deadline.
@@ -183,6 +185,7 @@ impl Metad {
             () = drain_timeout => Ok(()),
             e = fatal(&self.raft) => Err(e),
         };
+        voters.abort();
         self.renewal.abort();
         self.raft.shutdown().await.context("cannot shut down Raft")?;
         ended

@@ -69,12 +69,13 @@ pub const HEALTH: &[Entry] = entries! {
     /// count as able to take over from the leader.
     METAD_BEHIND "metad is lagging"
 
-    /// Start the metad. If it is permanently gone, remove it with `blockctl cluster leave`, and then add
-    /// a replacement with `blockctl cluster join`.
+    /// Start the metad. If it is permanently gone, remove it with `blockctl cluster leave`, or its whole
+    /// host with `blockctl node remove`. A standby, or the next host to join, then becomes a voter.
     METAD_DOWN "metad is not responding"
 
-    /// With fewer than three metads, losing one leaves the cluster without a leader. Start metads on
-    /// other machines, and add them with `blockctl cluster join`.
+    /// With fewer than three voters, losing one leaves the cluster without a leader. Add hosts with
+    /// `blockctl cluster join`. With `--witness`, a small machine without drives is enough. If `cluster status`
+    /// lists a standby, the leader cannot connect to it, or the setting `auto_voters` is off.
     METAD_FEW "Too few metads"
 
     /// The node was stopped, has sent no heartbeat for `node_dead` (default 2 seconds), or can reach

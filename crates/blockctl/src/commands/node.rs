@@ -2,12 +2,13 @@
 
 use super::job::DrainOptions;
 use crate::admin;
+use crate::change::Change;
 use crate::context::Context;
 use crate::error::Result;
 use crate::output::{Output, approximate_duration, count, details, drive_id, lasting, list, table};
 use api::v1;
 use api::v1::blockd_admin_client::BlockdAdminClient;
-use client::control::{Rpc, request_id};
+use client::control::{ControlError, Rpc, request_id};
 use proto::text::format_size;
 use serde_json::{Value, json};
 
@@ -75,7 +76,9 @@ pub enum Command {
         /// Name or ID of the node.
         node: String,
     },
-    /// Remove a node that is drained and stopped.
+    /// Remove a node that is drained and stopped, and the metad on its host.
+    ///
+    /// If that metad was a voter, a standby takes its place. The command also removes a witness.
     #[command(visible_alias = "rm", after_help = examples!("node remove n3"))]
     Remove {
         /// Name or ID of the node.
@@ -104,12 +107,7 @@ impl Command {
                 drain.run(context, "node.drain/1", &target, request, Rpc::drain_node).await
             }
             Command::Readmit { node } => readmit(context, node).await,
-            Command::Remove { node } => {
-                let change = context.destructive_change(&format!("remove node {node}"), &node)?;
-                let request = v1::RemoveNodeRequest { node: node.clone(), request_id: request_id() };
-                change.send(request, Rpc::remove_node).await?;
-                Ok(change.report(Output::message("node.remove/1", format!("Removed node {node}"))))
-            }
+            Command::Remove { node } => remove(context, node).await,
         }
     }
 }
@@ -242,6 +240,34 @@ async fn maintenance(context: &Context, node: Option<String>, on: bool) -> Resul
         false => format!("Node {} has left maintenance", node.name),
     };
     Ok(Output::new("node.maintenance/1", to_json(&node), text))
+}
+
+async fn remove(context: &Context, node: String) -> Result<Output> {
+    let action = format!("remove node {node}");
+    let change = context.destructive_change(&action, &node)?;
+    let shown = change.control().call(v1::ShowNodeRequest { node: node.clone() }, Rpc::show_node).await;
+    let name = shown.as_ref().map_or(&node, |shown| &shown.name).clone();
+    let metads = change.control().call(v1::ListMetadsRequest {}, Rpc::list_metads).await?.metads;
+    let metad =
+        metads.iter().find(|m| m.name == name).map(|m| v1::RemoveMetadRequest { id: m.id, demote: false });
+    // A witness has no node, and neither has a host whose removal was interrupted.
+    let has_node = match shown {
+        Err(ControlError::Refused(_)) if metad.is_some() => false,
+        shown => shown.map(|_| true)?,
+    };
+    if let Some(request) = metad {
+        // Nothing is removed unless both parts can be.
+        Change::new(context.control()?, &action, true).send(request, Rpc::remove_metad).await?;
+    }
+    if has_node {
+        change.send(v1::RemoveNodeRequest { node, request_id: request_id() }, Rpc::remove_node).await?;
+    }
+    let mut text = format!("Removed node {name}");
+    if let Some(request) = metad {
+        change.send(request, Rpc::remove_metad).await?;
+        text += " and its metad\nTo use the host again, run this on it: blockctl node reset";
+    }
+    Ok(change.report(Output::message("node.remove/1", text)))
 }
 
 async fn readmit(context: &Context, node: String) -> Result<Output> {

@@ -29,6 +29,8 @@ pub struct Settings {
     pub scrub_ms: u64,
     /// Whether the leader starts balance jobs by itself.
     pub auto_balance: bool,
+    /// Whether the leader chooses the voters among the metads by itself.
+    pub auto_voters: bool,
     /// The provisioned space, in percent of the capacity, above which a health warning is raised. 0 disables it.
     pub overcommit_percent: u64,
     /// Whether the feature level stays where it is, so that the daemons can still be downgraded.
@@ -45,6 +47,7 @@ impl Default for Settings {
             critical_percent: 90,
             scrub_ms: SCRUB_DEFAULT.as_millis(),
             auto_balance: true,
+            auto_voters: true,
             overcommit_percent: 400,
             hold_level: false,
         }
@@ -70,6 +73,8 @@ pub enum Setting {
     Scrub(u64),
     /// See [`Settings::auto_balance`].
     AutoBalance(bool),
+    /// See [`Settings::auto_voters`].
+    AutoVoters(bool),
     /// See [`Settings::overcommit_percent`].
     OvercommitPercent(u64),
     /// See [`Settings::hold_level`].
@@ -80,6 +85,7 @@ const MS_PER_DAY: u64 = 86_400_000;
 /// The keys of the settings that are switches.
 const AUTO_BALANCE: &str = "auto_balance";
 const HOLD_LEVEL: &str = "hold_level";
+const AUTO_VOTERS: &str = "auto_voters";
 /// For each numeric setting: its key, minimum, maximum, and whether it is a duration (in ms) or a percentage.
 const LIMITS: &[(&str, u64, u64, bool)] = &[
     ("down_out", 5_000, 30 * MS_PER_DAY, true),
@@ -103,16 +109,21 @@ impl Setting {
     /// Refuses an unknown key, or a value that is malformed or out of range. The refusal lists what is
     /// allowed.
     pub fn parse(key: &str, value: &str) -> Result<Setting, AdminRefusal> {
-        if key == AUTO_BALANCE || key == HOLD_LEVEL {
+        if [AUTO_BALANCE, AUTO_VOTERS, HOLD_LEVEL].contains(&key) {
             return match value {
+                "on" | "off" if key == AUTO_VOTERS => Ok(Setting::AutoVoters(value == "on")),
                 "on" | "off" if key == HOLD_LEVEL => Ok(Setting::HoldLevel(value == "on")),
                 "on" | "off" => Ok(Setting::AutoBalance(value == "on")),
                 _ => Err(AdminRefusal::BadSwitch { key: key.to_owned(), value: value.to_owned() }),
             };
         }
         let Some(&(name, low, high, duration)) = LIMITS.iter().find(|t| t.0 == key) else {
-            let known =
-                LIMITS.iter().map(|t| t.0).chain([AUTO_BALANCE, HOLD_LEVEL]).map(str::to_owned).collect();
+            let known = LIMITS
+                .iter()
+                .map(|t| t.0)
+                .chain([AUTO_BALANCE, AUTO_VOTERS, HOLD_LEVEL])
+                .map(str::to_owned)
+                .collect();
             return Err(AdminRefusal::UnknownSetting { key: key.to_owned(), known });
         };
         let number = if duration { parse_ms(value) } else { value.trim_end_matches('%').parse().ok() };
@@ -148,6 +159,7 @@ impl Setting {
             Setting::Scrub(_) => "scrub",
             Setting::AutoBalance(_) => AUTO_BALANCE,
             Setting::HoldLevel(_) => HOLD_LEVEL,
+            Setting::AutoVoters(_) => AUTO_VOTERS,
             Setting::OvercommitPercent(_) => "overcommit_percent",
         }
     }
@@ -161,7 +173,9 @@ impl Setting {
             | Setting::WarnPercent(n)
             | Setting::CriticalPercent(n)
             | Setting::OvercommitPercent(n) => n.to_string(),
-            Setting::AutoBalance(on) | Setting::HoldLevel(on) => if on { "on" } else { "off" }.to_owned(),
+            Setting::AutoBalance(on) | Setting::AutoVoters(on) | Setting::HoldLevel(on) => {
+                if on { "on" } else { "off" }.to_owned()
+            }
         }
     }
 }
@@ -187,6 +201,7 @@ impl Settings {
             Setting::Scrub(n) => self.scrub_ms = n,
             Setting::AutoBalance(on) => self.auto_balance = on,
             Setting::HoldLevel(on) => self.hold_level = on,
+            Setting::AutoVoters(on) => self.auto_voters = on,
             Setting::OvercommitPercent(n) => self.overcommit_percent = n,
         }
         Ok(())
@@ -202,6 +217,7 @@ impl Settings {
             Setting::CriticalPercent(self.critical_percent),
             Setting::Scrub(self.scrub_ms),
             Setting::AutoBalance(self.auto_balance),
+            Setting::AutoVoters(self.auto_voters),
             Setting::OvercommitPercent(self.overcommit_percent),
             Setting::HoldLevel(self.hold_level),
         ]

@@ -256,7 +256,9 @@ impl ClusterService for ClusterRpc {
         match self.execute(&[], AdminRequest::ClusterStatus).await? {
             AdminResponse::Cluster(view) => {
                 let metads = self.members.health(wall_ms());
-                Ok(Response::new(convert::status(*view, self.members.show(), metads)))
+                let status = convert::status(*view, self.members.show(), metads);
+                let metads = self.members.issuer.list_metads().await?.metads;
+                Ok(Response::new(v1::ClusterStatus { metads, ..status }))
             }
             other => Err(unexpected(&other)),
         }

@@ -52,6 +52,7 @@ pub fn status(
     let worst = checks.iter().map(|c| c.health).max().unwrap_or_default();
     checks.extend(view.checks.into_iter().map(check));
     v1::ClusterStatus {
+        metads: Vec::new(),
         health: health(view.health).max(worst),
         checks,
         survives_one_node: view.survives_one_node && metads_survive,

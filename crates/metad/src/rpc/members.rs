@@ -20,7 +20,9 @@ use openraft::{BasicNode, ChangeMembers, ServerState};
 use proto::compat::SUPPORTED;
 use proto::exit;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::sync::Mutex;
 use tonic::{Code, Status};
 
 /// How long to wait for a prospective member to report its identity.
@@ -44,6 +46,8 @@ pub struct Members {
     pub upstream: Upstream,
     /// A peer that has not responded for this long is reported as down.
     pub peer_timeout: Duration,
+    /// Held during a promotion or removal, because an administrator and the leader itself may both start one.
+    pub changing: Arc<Mutex<()>>,
 }
 
 fn refuse(status: Code, code: u32, exit: u8, message: String, cause: &str, fix: &str) -> Status {
@@ -217,6 +221,27 @@ impl Members {
         calls.join_all().await.into_iter().collect()
     }
 
+    /// Returns each voter and whether it responds, or `None` in the middle of a membership change.
+    pub fn voters(&self) -> Option<BTreeMap<MetadId, bool>> {
+        let metrics: Metrics = self.leadership.metrics();
+        let ([voters], peers) = (voter_sets(&metrics), self.peers(&metrics)) else { return None };
+        Some(
+            voters
+                .iter()
+                .map(|id| (*id, peers.get(id).is_some_and(|peer| peer.unresponsive.is_none())))
+                .collect(),
+        )
+    }
+
+    /// Completes a membership change that an earlier leader began. Until then, both sets of voters need a majority.
+    pub async fn finish_change(&self) -> Result<(), Status> {
+        let _changing = self.changing.lock().await;
+        if self.voters().is_some() {
+            return Ok(());
+        }
+        self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await
+    }
+
     /// Returns the lag and responsiveness of each member. The values are meaningful only on the leader.
     fn peers(&self, metrics: &Metrics) -> BTreeMap<MetadId, Peer> {
         let unresponsive = self.transport.responsiveness.unresponsive(Instant::now(), self.peer_timeout);
@@ -239,6 +264,7 @@ impl Members {
 
     /// Makes an enrolled metad a voter. If `address` is empty, its advertised address is used.
     pub async fn promote(&self, id: MetadId, address: &str) -> Result<(), Status> {
+        let _changing = self.changing.lock().await;
         let roster = self.issuer.roster().await?;
         let metad = roster.access.metads().get(&id).ok_or_else(|| not_enrolled(id))?;
         let was_voter = self.leadership.metrics().membership_config.voter_ids().any(|voter| voter == id);
@@ -252,6 +278,7 @@ impl Members {
     /// Removes a metad from the Raft group if it is a member. Unless it is only to be demoted to a standby, also
     /// revokes its certificate. That comes last, because a member must be able to commit its own removal.
     pub async fn retire(&self, id: MetadId, demote: bool) -> Result<(), Status> {
+        let _changing = self.changing.lock().await;
         if !self.issuer.roster().await?.access.metads().contains_key(&id) {
             return Err(not_enrolled(id));
         }
@@ -386,7 +413,7 @@ impl Members {
                     exit::PRECONDITION,
                     text,
                     "a cluster needs at least one metad",
-                    "add another metad first: blockctl cluster join",
+                    "add another host first; to give the cluster up, run blockctl node reset --force",
                 ));
             }
             let voters: BTreeSet<MetadId> = membership.voter_ids().collect();

@@ -35,8 +35,8 @@ impl Peer {
                 let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
                 let action = format!(
                     "start it; if its address has changed, run blockctl cluster set-address {id}=HOST:PORT; if it \
-                     is permanently lost, run blockctl cluster leave --id {id} and then add a replacement with \
-                     blockctl cluster join"
+                     is permanently lost, run blockctl cluster leave --id {id}, and a standby or the next host to \
+                     join takes its place"
                 );
                 let text = format!("metad {id} at {address} is not responding");
                 ("METAD_DOWN", text, Some(wall_ms.saturating_sub(ms)), action)
@@ -73,7 +73,8 @@ pub fn assess(
                  one"
             ),
             since_ms: None,
-            action: "add metads on other machines: blockctl cluster join".into(),
+            action: "add hosts or a witness: blockctl cluster token, then blockctl cluster join on each"
+                .into(),
         });
     }
     let survives = |config: &BTreeSet<MetadId>| {

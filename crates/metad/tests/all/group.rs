@@ -97,7 +97,12 @@ impl TestMetad {
     /// Creates a cluster `t` with this metad as its only member.
     async fn init_alone(&self) -> v1::InitResponse {
         let init = v1::InitRequest { name: "t".into(), host_name: format!("m{}", self.id) };
-        self.bootstrap().init(init).await.unwrap().into_inner()
+        let created = self.bootstrap().init(init).await.unwrap().into_inner();
+        // These tests choose the voters themselves.
+        let manual =
+            v1::SetConfigRequest { key: "auto_voters".into(), value: "off".into(), request_id: vec![9; 16] };
+        self.local().set_config(manual).await.unwrap();
+        created
     }
     async fn token(&self, ttl_ms: u64, node_only: bool) -> Token {
         self.local()

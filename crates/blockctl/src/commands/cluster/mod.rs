@@ -30,6 +30,8 @@ pub enum Command {
     #[command(after_help = examples!("cluster metads"))]
     Metads,
     /// Make a standby metad a voter.
+    ///
+    /// The leader chooses the voters by itself, and may undo this unless the setting `auto_voters` is off.
     #[command(after_help = examples!("cluster promote 4"))]
     Promote {
         /// ID of the metad, as listed by `cluster metads`.

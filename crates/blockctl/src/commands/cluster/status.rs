@@ -2,7 +2,7 @@
 
 use crate::context::Context;
 use crate::error::Result;
-use crate::output::{Output, details, lasting, text_if};
+use crate::output::{Output, details, lasting, list, text_if};
 use api::v1;
 use client::control::Rpc;
 use proto::text::format_size;
@@ -34,8 +34,11 @@ fn to_text(status: &v1::ClusterStatus, metad: &v1::MetadInfo) -> String {
     if let Some(check) = status.checks.first() {
         text += &format!("  For details, run: blockctl explain {}\n", check.code);
     }
-    let members: Vec<_> = metad.members.iter().map(|member| member.id).collect();
-    let members = crate::output::list(&members);
+    let hosts = |voter| {
+        let name =
+            |m: &v1::EnrolledMetad| format!("{}{}", m.name, text_if(m.id == metad.leader, " (leader)"));
+        list(&Vec::from_iter(status.metads.iter().filter(|m| m.voter == voter).map(name)))
+    };
     let (volumes, unhealthy) = (status.volumes, status.volumes_unhealthy);
     let resync =
         format!("{} remaining, {}/s", format_size(status.resync_left), format_size(status.resync_rate));
@@ -43,7 +46,8 @@ fn to_text(status: &v1::ClusterStatus, metad: &v1::MetadInfo) -> String {
     let details = details(&[
         ("Cluster", format!("{} ({})", status.name, hex::encode(&status.cluster))),
         ("Redundancy", format!("{survives} survive the loss of one node")),
-        ("Metads", format!("{members} (leader {}, term {})", metad.leader, metad.term)),
+        ("Voters", hosts(true)),
+        ("Standbys", hosts(false)),
         ("Nodes", format!("{} of {} up", status.nodes_up, status.nodes)),
         ("Drives", format!("{} of {} up", status.drives_up, status.drives)),
         ("Usage", format!("{} of {}", format_size(status.used), format_size(status.capacity))),
@@ -66,11 +70,18 @@ fn to_json(status: &v1::ClusterStatus, metad: &v1::MetadInfo) -> Value {
     let members = Value::from_iter(metad.members.iter().map(|member| {
         json!({"id": member.id, "address": member.address, "voter": member.voter, "matched": member.matched})
     }));
+    let hosts = |voter| {
+        let metads = status.metads.iter().filter(|m| m.voter == voter);
+        Value::from_iter(metads.map(|m| json!({"id": m.id, "name": m.name, "address": m.address})))
+    };
     json!({
         "health": health_name(status.health()), "checks": checks,
         "survives_one_node": status.survives_one_node, "name": status.name,
         "cluster": hex::encode(&status.cluster),
-        "metad": {"leader": metad.leader, "term": metad.term, "members": members, "applied": metad.applied},
+        "metad": {
+            "leader": metad.leader, "term": metad.term, "members": members, "applied": metad.applied,
+            "voters": hosts(true), "standbys": hosts(false),
+        },
         "nodes": status.nodes, "nodes_up": status.nodes_up, "drives": status.drives,
         "drives_up": status.drives_up, "volumes": status.volumes, "volumes_unhealthy": status.volumes_unhealthy,
         "capacity_bytes": status.capacity, "used_bytes": status.used, "provisioned_bytes": status.provisioned,
