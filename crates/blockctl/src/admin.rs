@@ -24,7 +24,12 @@ pub async fn connect(context: &Context, node: Option<&str>, socket: &Path) -> Re
         }
         _ => socket.to_owned(),
     };
-    let failed = |error| connect_error(&socket, &error);
+    connect_socket(&socket).await
+}
+
+/// Connects to the blockd whose admin socket is at `socket`.
+pub async fn connect_socket(socket: &Path) -> Result<Channel> {
+    let failed = |error| connect_error(socket, &error);
     let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display())).map_err(failed)?;
     client::control::with_keepalive(endpoint).connect().await.map_err(failed)
 }

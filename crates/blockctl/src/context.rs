@@ -47,6 +47,11 @@ impl Context {
         self.dev_cluster()?.map_or_else(|| Ok(self.endpoint.clone()), |cluster| Ok(cluster.sockets()?))
     }
 
+    /// Returns whether the command line names a cluster, as opposed to meaning this host.
+    pub fn names_cluster(&self) -> bool {
+        self.dir.is_some() || !self.endpoint.is_empty() || self.config.is_some()
+    }
+
     /// Returns the socket of the metad on this host. In a development cluster, that is the first metad.
     pub fn local_socket(&self) -> Result<String> {
         match self.endpoints()?.into_iter().next() {

@@ -583,4 +583,30 @@ pub const ERRORS: &[Entry] = entries! {
     /// The configuration file must have the keys `endpoints` and `certificates`, and the directory that it names
     /// must hold `client-key.pem`, `client-cert.pem` and `ca-cert.pem`.
     E2107 "Invalid configuration file or credential"
+
+    /// A host belongs to one cluster, under one name and address. To move it to another address, see
+    /// `docs/guides/addresses.md`. To start over, run `blockctl node remove` on another host, and then
+    /// `blockctl node reset` on this one.
+    E2300 "Host already belongs to a cluster"
+
+    /// `--address` and `--storage-address` name the host on which the command runs, as the other hosts reach it.
+    /// `ip address` lists its addresses. A host name must resolve to one of them here too, and Debian often maps
+    /// it to 127.0.1.1 in `/etc/hosts` instead.
+    E2301 "Address cannot be used on this host"
+
+    /// A host that joins must be able to connect to metad (port 7400) on a voter and, unless it is a witness, to
+    /// blockd (port 7420) on the other nodes. Check the firewall and the routes, and run the command again.
+    E2302 "Cannot reach the other hosts"
+
+    /// `blockctl node reset` deletes the host's keys and its copy of the metadata, so the cluster must have
+    /// removed the host first. If the cluster no longer exists, or is to be given up, add `--force`.
+    E2303 "Host has not been removed"
+
+    /// systemd is not running, or lacks `metad.service` and `blockd.service`. With `--no-systemd`, the command
+    /// writes the configuration and waits while you start the daemons.
+    E2304 "Services are not installed"
+
+    /// `journalctl -u metad -u blockd` gives the reason. Correct it and run the same command again, which
+    /// continues where it stopped.
+    E2305 "Daemon did not start or stop"
 };

@@ -84,6 +84,7 @@ pub enum Command {
         /// Name or ID of the node.
         node: String,
     },
+    Reset(crate::host::reset::Reset),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
@@ -106,6 +107,7 @@ impl Command {
                 let request = v1::DrainNodeRequest { node, drain: !drain.undo, request_id: request_id() };
                 drain.run(context, "node.drain/1", &target, request, Rpc::drain_node).await
             }
+            Command::Reset(args) => args.run(context).await,
             Command::Readmit { node } => readmit(context, node).await,
             Command::Remove { node } => remove(context, node).await,
         }

@@ -105,10 +105,10 @@ fn revoked(subject: &Subject, roster: &Roster) -> Status {
             "stop this blockd, or empty its state_dir and join again",
         ],
         Subject::Node(_) => {
-            [&message, "the node was removed from the cluster", "empty its state_dir and join again"]
+            [&message, "the node was removed from the cluster", "run blockctl node reset and join again"]
         }
         Subject::Metad(_) => {
-            [&message, "the metad was removed from the cluster", "empty its state_dir and join again"]
+            [&message, "the metad was removed from the cluster", "run blockctl node reset and join again"]
         }
         Subject::User(_) => {
             [&message, "the user was deleted or has a newer certificate", "blockctl user create --replace"]

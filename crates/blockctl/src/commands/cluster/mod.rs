@@ -2,7 +2,6 @@
 
 mod access;
 mod backup;
-mod enroll;
 mod orphans;
 mod status;
 mod versions;
@@ -11,6 +10,7 @@ use super::job;
 use crate::change::Change;
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
+use crate::host::enroll;
 use crate::output::{Output, ago, list, table};
 use crate::values;
 use api::v1;

@@ -135,7 +135,7 @@ impl AccessRefusal {
             AccessRefusal::MetadWasRemoved => (
                 "This metad no longer belongs to the cluster".into(),
                 "it was removed, or the metadata was restored on another metad",
-                "stop metad, empty its state_dir, start it, and join again".into(),
+                "if the host was removed, run blockctl node reset; otherwise empty metad's state_dir. Then join again".into(),
             ),
             AccessRefusal::NoMetad { id } => (
                 format!("Metad {id} not found"),

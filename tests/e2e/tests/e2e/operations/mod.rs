@@ -8,6 +8,7 @@ mod diagnostics;
 mod drain;
 mod drives;
 mod health;
+mod installation;
 mod just_stopped;
 mod preflight;
 mod released;

@@ -1,0 +1,105 @@
+//! `blockctl node reset`.
+
+use super::installation::{Daemon, Installation};
+use crate::context::Context;
+use crate::error::{CliError, Result, exit};
+use crate::output::{Output, list, text_if};
+use api::v1;
+use client::control::{Control, ControlError, DEFAULT_TIMEOUT, Rpc};
+use proto::limits::DRIVE_MIN;
+use serde_json::json;
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// The error code with which the cluster refuses a metad that it has removed.
+const REMOVED: u32 = 2102;
+
+/// Make this host forget its cluster, so that it can join one again.
+///
+/// Run this on a host after `node remove`. It stops metad and blockd, and deletes their configuration files, keys and
+/// state. It does not read or write any drive.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("node reset", "node reset --force"))]
+pub struct Reset {
+    /// Reset the host even if it is still a member, or if the cluster cannot be asked. On the last voter, this
+    /// destroys the cluster's metadata.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    installation: Installation,
+}
+
+impl Reset {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        if context.names_cluster() {
+            return Err(CliError::usage("node reset applies to this host only", "omit --dir and --endpoint"));
+        }
+        let [metad, blockd] = self.installation.daemons()?;
+        if !self.force {
+            check_removed(&metad, &blockd).await?;
+        }
+        let name = blockd.setting("name").or_else(daemon::host_name).unwrap_or_default();
+        if let Some(preview) =
+            context.confirm(&format!("delete the configuration, keys and state of {name}"), &name)?
+        {
+            return Ok(preview);
+        }
+        let changed = metad.is_configured() || blockd.is_configured();
+        blockd.stop()?;
+        metad.stop()?;
+        let mut kept = Vec::new();
+        // A large file in blockd's directory is a drive. metad's database may be as large.
+        for (daemon, keep_from) in [(blockd, DRIVE_MIN), (metad, u64::MAX)] {
+            let directory = daemon.state_dir();
+            if directory.exists() {
+                empty(&directory, keep_from, &mut kept)
+                    .map_err(|error| CliError::io(directory.display(), &error))?;
+            }
+            daemon.unconfigure()?;
+        }
+        let kept: Vec<String> = kept.iter().map(|path| path.display().to_string()).collect();
+        let text = format!(
+            "Reset host {name}. It can now create or join a cluster\n{}\
+             Its drives are unchanged. To erase and reuse one: blockctl drive add PATH --force=REASON",
+            text_if(!kept.is_empty(), format!("Kept {}\n", list(&kept)))
+        );
+        Ok(Output::new("node.reset/1", json!({"node": name, "changed": changed, "kept": kept}), text))
+    }
+}
+
+/// Fails unless the cluster can do without this host's state.
+async fn check_removed(metad: &Daemon, blockd: &Daemon) -> Result<()> {
+    let refuse = |message: &str, fix: &str| Err(CliError::new(2303, exit::PRECONDITION, message).fix(fix));
+    let remove = "run blockctl node remove on another host first, or add --force";
+    if metad.credential()?.is_none() {
+        // A node can only be removed while it is down.
+        let in_service = blockd.credential()?.is_some() && blockd.is_running();
+        return if in_service { refuse("blockd is enrolled and running", remove) } else { Ok(()) };
+    }
+    let control = Control::new(vec![metad.admin_socket().display().to_string()], DEFAULT_TIMEOUT)?;
+    match control.call(v1::ListMetadsRequest {}, Rpc::list_metads).await {
+        Err(ControlError::Refused(detail)) if detail.code == REMOVED => Ok(()),
+        Ok(_) => refuse("this host is still a member of its cluster", remove),
+        Err(error) => refuse("cannot verify that this host was removed", "start metad, or add --force")
+            .map_err(|refusal| refusal.cause(error.to_string())),
+    }
+}
+
+/// Deletes the contents of `directory`, except for files of at least `keep_from` bytes. Links are not followed.
+fn empty(directory: &Path, keep_from: u64, kept: &mut Vec<PathBuf>) -> io::Result<()> {
+    for entry in std::fs::read_dir(directory)? {
+        let entry = entry?;
+        let (path, meta, before) = (entry.path(), entry.metadata()?, kept.len());
+        if meta.is_dir() {
+            empty(&path, keep_from, kept)?;
+            if kept.len() == before {
+                std::fs::remove_dir(path)?;
+            }
+        } else if meta.len() >= keep_from {
+            kept.push(path);
+        } else {
+            std::fs::remove_file(path)?;
+        }
+    }
+    Ok(())
+}
