@@ -266,7 +266,13 @@ async fn remove(context: &Context, node: String) -> Result<Output> {
     }
     let mut text = format!("Removed node {name}");
     if let Some(request) = metad {
-        change.send(request, Rpc::remove_metad).await?;
+        // A leader that removes itself makes the client repeat the request, possibly after it has taken effect.
+        if let Err(error) = change.send(request, Rpc::remove_metad).await {
+            let listed = change.control().call(v1::ListMetadsRequest {}, Rpc::list_metads).await;
+            if !listed.is_ok_and(|listed| listed.metads.iter().all(|metad| metad.id != request.id)) {
+                return Err(error);
+            }
+        }
         text += " and its metad\nTo use the host again, run this on it: blockctl node reset";
     }
     Ok(change.report(Output::message("node.remove/1", text)))
