@@ -27,6 +27,8 @@ impl<'lab> Ansible<'lab> {
         command.env("ANSIBLE_HOME", self.lab.path("ansible")).env("LC_ALL", "C.UTF-8");
         command.env("ANSIBLE_PRIVATE_KEY_FILE", self.lab.path("key")).env("ANSIBLE_REMOTE_USER", "root");
         command.env("ANSIBLE_SSH_COMMON_ARGS", "-o UserKnownHostsFile=/dev/null -o StrictHostKeyChecking=no");
+        // All labs have the same addresses, so a shared connection could lead to the host of another lab.
+        command.env("ANSIBLE_SSH_CONTROL_PATH_DIR", self.lab.path("ssh"));
         command.env("ANSIBLE_PIPELINING", "true").env("ANSIBLE_TIMEOUT", "60");
         command.env("ANSIBLE_PYTHON_INTERPRETER", "/usr/bin/python3");
         Ok(command)
