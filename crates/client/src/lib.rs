@@ -26,6 +26,7 @@ pub mod control;
 pub mod discovery;
 pub mod memory_server;
 pub mod nbd_client;
+mod nbd_tls;
 mod survey;
 pub mod uri;
 

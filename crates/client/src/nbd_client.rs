@@ -1,4 +1,4 @@
-//! A blocking NBD client for Unix and TCP sockets.
+//! A blocking NBD client for Unix sockets, TCP and TLS.
 //!
 //! [`Client`] can be used in two ways. [`Client::read`], [`Client::write`], [`Client::flush`] and
 //! [`Client::block_status`] wait for their own completion. To keep many requests in flight, queue them with
@@ -8,6 +8,7 @@
 //! This module owns the socket and its buffers. The protocol is implemented by the state machine in
 //! [`nbd::client`]. After any error other than [`Error::Request`], the connection is unusable.
 
+use crate::nbd_tls::Session;
 use crate::uri::{Address, Uri};
 use nbd::client::{Command, Event, Extent, Goal, Negotiated, Options, Outcome, ProtocolError};
 use nbd::{Errno, Mode};
@@ -58,20 +59,20 @@ pub type Completion = (u64, Result<Outcome, Errno>);
 
 enum Stream {
     Unix(UnixStream),
-    Tcp(TcpStream),
+    Tcp(TcpStream, Option<Box<Session>>),
 }
 
 impl Stream {
     fn connect(address: &Address, timeout: Duration) -> io::Result<Stream> {
         match address {
             Address::Unix(path) => Ok(Stream::Unix(UnixStream::connect(path)?)),
-            Address::Tcp(host) => {
+            Address::Tcp(host) | Address::Tls { host, .. } => {
                 let mut last = io::Error::new(io::ErrorKind::NotFound, "the host has no address");
                 for address in host.to_socket_addrs()? {
                     match TcpStream::connect_timeout(&address, timeout) {
                         Ok(s) => {
                             s.set_nodelay(true)?;
-                            return Ok(Stream::Tcp(s));
+                            return Ok(Stream::Tcp(s, None));
                         }
                         Err(e) => last = e,
                     }
@@ -83,26 +84,31 @@ impl Stream {
     fn set_read_timeout(&self, t: Option<Duration>) -> io::Result<()> {
         match self {
             Stream::Unix(s) => s.set_read_timeout(t),
-            Stream::Tcp(s) => s.set_read_timeout(t),
+            Stream::Tcp(s, _) => s.set_read_timeout(t),
         }
     }
     fn set_write_timeout(&self, t: Option<Duration>) -> io::Result<()> {
         match self {
             Stream::Unix(s) => s.set_write_timeout(t),
-            Stream::Tcp(s) => s.set_write_timeout(t),
+            Stream::Tcp(s, _) => s.set_write_timeout(t),
         }
     }
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
             Stream::Unix(s) => s.read(buffer),
-            Stream::Tcp(s) => s.read(buffer),
+            Stream::Tcp(s, None) => s.read(buffer),
+            Stream::Tcp(s, Some(tls)) => tls.read(s, buffer),
         }
     }
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Stream::Unix(s) => s.write(bytes),
-            Stream::Tcp(s) => s.write(bytes),
+            Stream::Tcp(s, None) => s.write(bytes),
+            Stream::Tcp(s, Some(tls)) => tls.write(s, bytes),
         }
+    }
+    fn has_unsent(&self) -> bool {
+        matches!(self, Stream::Tcp(_, Some(tls)) if tls.has_unsent())
     }
 }
 
@@ -195,7 +201,10 @@ impl Client {
         };
         let mut client = Client {
             stream,
-            protocol: nbd::client::Client::new(options),
+            protocol: match uri.address {
+                Address::Tls { .. } => nbd::client::Client::with_tls(options),
+                Address::Unix(_) | Address::Tcp(_) => nbd::client::Client::new(options),
+            },
             negotiated,
             settings,
             outgoing: Vec::new(),
@@ -204,15 +213,27 @@ impl Client {
             read_timeout: None,
             buffered: BTreeMap::new(),
         };
-        client.handshake()?;
+        client.handshake(&uri.address)?;
         Ok(client)
     }
 
-    fn handshake(&mut self) -> Result<(), Error> {
+    fn handshake(&mut self, address: &Address) -> Result<(), Error> {
         let deadline = Instant::now() + self.settings.handshake_timeout;
         loop {
-            self.send()?;
             match self.protocol.poll() {
+                Some(Event::StartTls) => {
+                    let (Stream::Tcp(socket, tls), Address::Tls { certificates, .. }) =
+                        (&mut self.stream, address)
+                    else {
+                        unreachable!("TLS is requested only for a TLS address")
+                    };
+                    *tls = Some(Box::new(Session::connect(
+                        socket,
+                        certificates,
+                        self.settings.handshake_timeout,
+                    )?));
+                    self.read_timeout = None;
+                }
                 Some(Event::Ready(negotiated) | Event::Info(negotiated)) => {
                     self.negotiated = negotiated;
                     return Ok(());
@@ -220,8 +241,12 @@ impl Client {
                 Some(Event::Refused { code, message }) => return Err(Error::Refused { code, message }),
                 Some(Event::ProtocolError(b)) => return Err(Error::Protocol(b)),
                 Some(other) => unreachable!("unexpected event during the handshake: {other:?}"),
-                None if !self.receive(deadline)? => return Err(Error::Timeout),
-                None => {}
+                None => {
+                    self.send()?;
+                    if !self.receive(deadline)? {
+                        return Err(Error::Timeout);
+                    }
+                }
             }
         }
     }
@@ -283,9 +308,9 @@ impl Client {
     /// Fails if the connection is lost.
     pub fn send(&mut self) -> Result<(), Error> {
         self.protocol.write_output(&mut self.outgoing);
-        while self.sent < self.outgoing.len() {
+        while self.sent < self.outgoing.len() || self.stream.has_unsent() {
             match self.stream.write(&self.outgoing[self.sent..]) {
-                Ok(0) => return Err(Error::Closed),
+                Ok(0) if self.sent < self.outgoing.len() => return Err(Error::Closed),
                 Ok(n) => self.sent += n,
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                 Err(e) if is_timeout(&e) => {

@@ -1,7 +1,8 @@
 //! NBD URIs, which name an export and the server that provides it.
 //!
-//! Two forms of the [NBD URI format](https://github.com/NetworkBlockDevice/nbd/blob/master/doc/uri.md) are
-//! supported: `nbd+unix:///EXPORT?socket=PATH` and `nbd://HOST:PORT/EXPORT`.
+//! Three forms of the [NBD URI format](https://github.com/NetworkBlockDevice/nbd/blob/master/doc/uri.md) are
+//! supported: `nbd+unix:///EXPORT?socket=PATH`, `nbds://HOST:PORT/EXPORT?tls-certificates=DIR`, and
+//! `nbd://HOST:PORT/EXPORT`. The last one is for other servers, because blockd requires TLS over TCP.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use std::fmt;
@@ -13,7 +14,7 @@ const DEFAULT_PORT: u16 = 10809;
 /// The characters to percent-encode. Socket paths and snapshot names (`VOLUME@SNAPSHOT`) stay readable.
 const ESCAPED: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'@').remove(b':');
-const ESCAPED_IN_SOCKET_PATH: &AsciiSet = &ESCAPED.remove(b'/');
+const ESCAPED_IN_PATH: &AsciiSet = &ESCAPED.remove(b'/');
 
 /// The address of an NBD server.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -22,6 +23,13 @@ pub enum Address {
     Unix(PathBuf),
     /// `HOST:PORT`, with an IPv6 host in brackets.
     Tcp(String),
+    /// A blockd that is reached over TCP with TLS.
+    Tls {
+        /// `HOST:PORT`, with an IPv6 host in brackets.
+        host: String,
+        /// The directory that `blockctl user create` has written.
+        certificates: PathBuf,
+    },
 }
 
 /// An export on an NBD server.
@@ -43,15 +51,17 @@ pub struct Uri {
 /// Text that could not be parsed as a [`Uri`]. Each variant holds the input.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum UriError {
-    /// The text has neither of the supported forms.
-    #[error("invalid NBD URI \"{0}\": expected nbd+unix:///NAME?socket=PATH or nbd://HOST:PORT/NAME")]
+    /// The text has none of the supported forms.
+    #[error(
+        "invalid NBD URI \"{0}\": expected nbd+unix:///NAME?socket=PATH or nbds://HOST:PORT/NAME?tls-certificates=DIR"
+    )]
     Malformed(String),
     /// An `nbd+unix` URI has no `socket` parameter.
     #[error("invalid NBD URI \"{0}\": ?socket=PATH is missing")]
     MissingSocket(String),
-    /// The scheme requires TLS.
-    #[error("cannot use \"{0}\": TLS is not supported")]
-    Tls(String),
+    /// An `nbds` URI has no `tls-certificates` parameter.
+    #[error("invalid NBD URI \"{0}\": ?tls-certificates=DIR is missing")]
+    MissingCertificates(String),
 }
 
 impl Uri {
@@ -74,16 +84,19 @@ impl std::str::FromStr for Uri {
         let url = url.filter(|url| url.has_authority() && text.split('%').skip(1).all(is_escape));
         let url = url.ok_or_else(malformed)?;
         let export = decode(url.path().strip_prefix('/').unwrap_or(url.path()))?;
-        let address = match (url.scheme(), url.host_str()) {
-            ("nbd", Some(host)) => Address::Tcp(format!("{host}:{}", url.port().unwrap_or(DEFAULT_PORT))),
-            ("nbd+unix", None) => {
-                // `Url::query_pairs` is not used because it would turn a `+` in the path into a space.
-                let mut pairs = url.query().unwrap_or("").split('&');
-                let socket =
-                    pairs.find_map(|pair| pair.strip_prefix("socket=")).filter(|path| !path.is_empty());
-                Address::Unix(decode(socket.ok_or_else(|| UriError::MissingSocket(text.to_owned()))?)?.into())
+        // `Url::query_pairs` is not used because it would turn a `+` in a path into a space.
+        let path = |prefix: &str, missing: fn(String) -> UriError| {
+            let mut pairs = url.query().unwrap_or("").split('&');
+            let value = pairs.find_map(|pair| pair.strip_prefix(prefix)).filter(|path| !path.is_empty());
+            decode(value.ok_or_else(|| missing(text.to_owned()))?).map(PathBuf::from)
+        };
+        let host = url.host_str().map(|host| format!("{host}:{}", url.port().unwrap_or(DEFAULT_PORT)));
+        let address = match (url.scheme(), host) {
+            ("nbd", Some(host)) => Address::Tcp(host),
+            ("nbds", Some(host)) => {
+                Address::Tls { host, certificates: path("tls-certificates=", UriError::MissingCertificates)? }
             }
-            ("nbds" | "nbds+unix", _) => return Err(UriError::Tls(text.to_owned())),
+            ("nbd+unix", None) => Address::Unix(path("socket=", UriError::MissingSocket)?),
             _ => return Err(malformed()),
         };
         Ok(Uri { address, export })
@@ -96,10 +109,14 @@ impl fmt::Display for Uri {
         match &self.address {
             Address::Unix(path) => {
                 let path = path.to_string_lossy();
+                write!(f, "nbd+unix:///{export}?socket={}", utf8_percent_encode(&path, ESCAPED_IN_PATH))
+            }
+            Address::Tls { host, certificates } => {
+                let path = certificates.to_string_lossy();
                 write!(
                     f,
-                    "nbd+unix:///{export}?socket={}",
-                    utf8_percent_encode(&path, ESCAPED_IN_SOCKET_PATH)
+                    "nbds://{host}/{export}?tls-certificates={}",
+                    utf8_percent_encode(&path, ESCAPED_IN_PATH)
                 )
             }
             Address::Tcp(host) => write!(f, "nbd://{host}/{export}"),
@@ -126,6 +143,10 @@ mod tests {
             assert_eq!(text.parse(), Ok(uri.clone()));
             assert_eq!(uri.to_string(), text);
         }
+        let text = "nbds://h:9/v?tls-certificates=/a%20b";
+        let address = Address::Tls { host: "h:9".into(), certificates: "/a b".into() };
+        assert_eq!(text.parse(), Ok(Uri { address, export: "v".into() }));
+        assert_eq!(text.parse::<Uri>().unwrap().to_string(), text);
         assert_eq!("nbd://host".parse(), Ok(tcp("host:10809", "")));
         assert_eq!("nbd://[::1]/v".parse(), Ok(tcp("[::1]:10809", "v")));
         assert_eq!("nbd+unix:///v?x=1&socket=/s".parse(), Ok(Uri::unix("/s", "v")));
@@ -148,6 +169,6 @@ mod tests {
             assert!(matches!(text.parse::<Uri>(), Err(UriError::Malformed(_))), "{text}");
         }
         assert!(matches!("nbd+unix:///vol".parse::<Uri>(), Err(UriError::MissingSocket(_))));
-        assert!(matches!("nbds://h/v".parse::<Uri>(), Err(UriError::Tls(_))));
+        assert!(matches!("nbds://h/v".parse::<Uri>(), Err(UriError::MissingCertificates(_))));
     }
 }

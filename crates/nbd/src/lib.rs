@@ -53,6 +53,7 @@ pub mod wire;
 pub use export::{BLOCK_SIZES, Export};
 pub use output::Piece;
 pub use server::{
-    Close, ExportListing, Op, Query, ReadPiece, RefusalKind, Refused, RequestId, Server, Violation,
+    Close, ExportListing, Op, Query, ReadPiece, RefusalKind, Refused, RequestId, Server, StartTls,
+    StartTlsStep, Violation,
 };
 pub use wire::{Errno, Mode};

@@ -60,6 +60,8 @@ pub mod opt {
     pub const ABORT: u32 = 2;
     /// `NBD_OPT_LIST`.
     pub const LIST: u32 = 3;
+    /// `NBD_OPT_STARTTLS`.
+    pub const STARTTLS: u32 = 5;
     /// `NBD_OPT_INFO`.
     pub const INFO: u32 = 6;
     /// `NBD_OPT_GO`.
@@ -92,6 +94,8 @@ pub mod rep {
     pub const ERR_POLICY: u32 = ERROR + 2;
     /// `NBD_REP_ERR_INVALID`.
     pub const ERR_INVALID: u32 = ERROR + 3;
+    /// `NBD_REP_ERR_TLS_REQD`.
+    pub const ERR_TLS_REQD: u32 = ERROR + 5;
     /// `NBD_REP_ERR_UNKNOWN`.
     pub const ERR_UNKNOWN: u32 = ERROR + 6;
     /// `NBD_REP_ERR_SHUTDOWN`.

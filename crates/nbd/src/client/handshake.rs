@@ -12,6 +12,8 @@ const REPLY_MAX: u32 = 1 << 16;
 
 pub(super) enum Step {
     Continue,
+    /// The server has accepted `NBD_OPT_STARTTLS`, and the next option is queued.
+    StartTls,
     /// The connection ends with this event, without a transmission phase.
     Finished(Event),
     Ready(Negotiated),
@@ -35,6 +37,8 @@ pub(super) struct Handshake {
     /// The option whose replies are being received.
     option: u32,
     no_zeroes: bool,
+    /// Whether `NBD_OPT_STARTTLS` has to succeed before any other option is sent.
+    needs_tls: bool,
     negotiated: Negotiated,
     has_export: bool,
     listed: Vec<ExportListing>,
@@ -42,7 +46,7 @@ pub(super) struct Handshake {
 }
 
 impl Handshake {
-    pub fn new(options: Options) -> Handshake {
+    pub fn new(options: Options, needs_tls: bool) -> Handshake {
         let negotiated = Negotiated {
             mode: Mode::Simple,
             size: 0,
@@ -57,6 +61,7 @@ impl Handshake {
             gather: Gather::default(),
             option: 0,
             no_zeroes: false,
+            needs_tls,
             negotiated,
             has_export: false,
             listed: Vec::new(),
@@ -110,8 +115,13 @@ impl Handshake {
     /// Sends the next option that the goal requires.
     fn next(&mut self, out: &mut Output) {
         self.state = State::ReplyHeader;
-        let candidates =
-            [opt::EXTENDED_HEADERS, opt::STRUCTURED_REPLY, opt::SET_META_CONTEXT, self.options.goal.option()];
+        let candidates = [
+            opt::STARTTLS,
+            opt::EXTENDED_HEADERS,
+            opt::STRUCTURED_REPLY,
+            opt::SET_META_CONTEXT,
+            self.options.goal.option(),
+        ];
         // Each candidate is sent at most once, so continue after the option that just finished.
         let from = candidates.iter().position(|&o| o == self.option).map_or(0, |i| i + 1);
         let option = candidates[from..]
@@ -130,6 +140,7 @@ impl Handshake {
     fn wants(&self, option: u32) -> bool {
         let (goal, max_mode) = (self.options.goal, self.options.mode);
         match option {
+            opt::STARTTLS => self.needs_tls,
             // Listing exports needs no reply mode, and `NBD_OPT_EXPORT_NAME` excludes extended headers.
             opt::EXTENDED_HEADERS => {
                 max_mode == Mode::Extended && goal != Goal::ExportName && goal != Goal::List
@@ -241,6 +252,10 @@ impl Handshake {
 
     fn acknowledged(&mut self, out: &mut Output) -> Option<Step> {
         match self.option {
+            opt::STARTTLS => {
+                self.next(out);
+                return Some(Step::StartTls);
+            }
             opt::EXTENDED_HEADERS => self.negotiated.mode = Mode::Extended,
             opt::STRUCTURED_REPLY => self.negotiated.mode = Mode::Structured,
             opt::SET_META_CONTEXT => {}

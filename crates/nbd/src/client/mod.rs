@@ -82,6 +82,8 @@ pub enum Outcome {
 /// A notification from the client to its caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
+    /// The server has agreed to TLS. The caller must perform the TLS handshake before it sends further output.
+    StartTls,
     /// The handshake has finished, and requests may be submitted.
     Ready(Negotiated),
     /// The result of [`Goal::Info`]. After this and the two list results, call [`Client::disconnect`].
@@ -216,10 +218,16 @@ impl Client {
     /// Creates the state for a new connection, which waits for the server's greeting.
     pub fn new(options: Options) -> Client {
         Client {
-            phase: Phase::Handshake(Box::new(Handshake::new(options))),
+            phase: Phase::Handshake(Box::new(Handshake::new(options, false))),
             out: Output::default(),
             events: VecDeque::new(),
         }
+    }
+
+    /// Like [`Client::new`], but begins with `NBD_OPT_STARTTLS`, and gives up if the server refuses that.
+    pub fn with_tls(options: Options) -> Client {
+        let phase = Phase::Handshake(Box::new(Handshake::new(options, true)));
+        Client { phase, out: Output::default(), events: VecDeque::new() }
     }
 
     /// Consumes all of `input`.
@@ -229,6 +237,10 @@ impl Client {
             match &mut self.phase {
                 Phase::Handshake(handshake) => match handshake.step(&mut rest, &mut self.out) {
                     Step::Continue => {}
+                    Step::StartTls => {
+                        // Anything that follows the reply is not protected by TLS, and so is discarded.
+                        return self.events.push_back(Event::StartTls);
+                    }
                     Step::Finished(event) => {
                         self.phase = Phase::Closed;
                         self.events.push_back(event);

@@ -69,6 +69,7 @@ pub(crate) struct Handshake {
     state: State,
     gather: Gather,
     no_zeroes: bool,
+    tls: bool,
     mode: Mode,
     /// The name of the export for which contexts were selected, and those contexts.
     selected: Option<(String, Vec<Context>)>,
@@ -77,13 +78,15 @@ pub(crate) struct Handshake {
 
 impl Handshake {
     pub fn new(out: &mut Output) -> Handshake {
-        out.u64(wire::INIT);
-        out.u64(wire::IHAVEOPT);
-        out.u16(hello::FIXED_NEWSTYLE | hello::NO_ZEROES);
+        greet(out);
+        Handshake { state: State::Flags, tls: false, ..Handshake::after_starttls(false) }
+    }
+    pub fn after_starttls(no_zeroes: bool) -> Handshake {
         Handshake {
-            state: State::Flags,
+            state: State::Option,
             gather: Gather::default(),
-            no_zeroes: false,
+            no_zeroes,
+            tls: true,
             mode: Mode::Simple,
             selected: None,
             draining: false,
@@ -194,8 +197,8 @@ impl Handshake {
                 no_data(data).map(|()| self.upgrade(option, out))
             }
             opt::LIST_META_CONTEXT | opt::SET_META_CONTEXT => self.meta(option, data, out, queries),
-            // `NBD_OPT_PEEK_EXPORT` is withdrawn, `NBD_OPT_STARTTLS` is not offered, and the rest are
-            // unknown.
+            opt::STARTTLS if self.tls => Err(Malformed("TLS is already in use")),
+            // `NBD_OPT_PEEK_EXPORT` is withdrawn, only `StartTls` offers TLS, and the rest are unknown.
             _ => {
                 refuse(out, option, rep::ERR_UNSUP, "option not supported");
                 Ok(())
@@ -381,6 +384,12 @@ impl Handshake {
     }
 }
 
+pub(super) fn greet(out: &mut Output) {
+    out.u64(wire::INIT);
+    out.u64(wire::IHAVEOPT);
+    out.u16(hello::FIXED_NEWSTYLE | hello::NO_ZEROES);
+}
+
 fn no_data(data: &[u8]) -> Result<(), Malformed> {
     if data.is_empty() { Ok(()) } else { Err(Malformed("the option takes no data")) }
 }
@@ -390,7 +399,7 @@ fn length(n: usize) -> u32 {
     u32::try_from(n).expect("option replies are far below 4 GiB")
 }
 
-fn reply(out: &mut Output, option: u32, kind: u32, data: &[u8]) {
+pub(super) fn reply(out: &mut Output, option: u32, kind: u32, data: &[u8]) {
     out.u64(wire::OPTION_REPLY);
     out.u32(option);
     out.u32(kind);
@@ -399,7 +408,7 @@ fn reply(out: &mut Output, option: u32, kind: u32, data: &[u8]) {
 }
 
 /// Sends an error reply with a message.
-fn refuse(out: &mut Output, option: u32, code: u32, message: &str) {
+pub(super) fn refuse(out: &mut Output, option: u32, code: u32, message: &str) {
     reply(out, option, code, truncate(message).as_bytes());
 }
 

@@ -7,7 +7,10 @@ mod handshake;
 mod option;
 mod reply;
 mod request;
+mod starttls;
 mod transmission;
+
+pub use starttls::{StartTls, StartTlsStep};
 
 use crate::export::Export;
 use crate::output::{Output, Piece};
@@ -244,6 +247,12 @@ impl Server {
             closing: None,
             draining: false,
         }
+    }
+
+    /// Creates the state for a connection whose TLS handshake has followed `prelude`.
+    pub fn after_starttls(prelude: &StartTls) -> Server {
+        let phase = Phase::Handshake(Handshake::after_starttls(prelude.no_zeroes()));
+        Server { phase, out: Output::default(), ..Server::new() }
     }
 
     /// Returns whether the server accepts input. It does not while a handshake query is pending, while it is
