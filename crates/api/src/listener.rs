@@ -38,13 +38,20 @@ pub struct Listener {
     tcp: TcpListener,
     pool: Pool,
     accepted: u64,
+    limit: usize,
 }
 
 impl Listener {
     /// Wraps a bound listener.
     #[must_use]
     pub fn new(tcp: TcpListener) -> Listener {
-        Listener { tcp, pool: Pool::default(), accepted: 0 }
+        Listener { tcp, pool: Pool::default(), accepted: 0, limit: CONNECTIONS_MAX }
+    }
+
+    /// Keeps at most `limit` connections on probation, instead of [`CONNECTIONS_MAX`].
+    #[must_use]
+    pub fn with_limit(self, limit: usize) -> Listener {
+        Listener { limit, ..self }
     }
 
     /// Waits for the next connection. It is safe to cancel.
@@ -64,7 +71,7 @@ impl Listener {
         self.accepted += 1;
         let mut pool = locked(&self.pool);
         pool.insert(self.accepted, (peer.ip(), evict));
-        if pool.len() > CONNECTIONS_MAX {
+        if pool.len() > self.limit {
             // The count and the oldest connection of each address.
             let mut by_address: HashMap<IpAddr, (usize, u64)> = HashMap::new();
             pool.iter().for_each(|(number, (ip, _))| by_address.entry(*ip).or_insert((0, *number)).0 += 1);
@@ -78,14 +85,20 @@ impl Listener {
     }
 }
 
+impl From<TcpListener> for Listener {
+    fn from(tcp: TcpListener) -> Listener {
+        Listener::new(tcp)
+    }
+}
+
 /// Returns the connections of a server without authentication, for tonic's `serve_with_incoming`.
 ///
 /// # Panics
 /// Panics outside a Tokio runtime.
 #[must_use]
-pub fn bounded(tcp: TcpListener) -> ReceiverStream<io::Result<Connection>> {
+pub fn bounded(listener: impl Into<Listener>) -> ReceiverStream<io::Result<Connection>> {
     let (sender, receiver) = mpsc::channel(1);
-    let mut listener = Listener::new(tcp);
+    let mut listener = listener.into();
     tokio::spawn(async move { while sender.send(Ok(listener.accept().await)).await.is_ok() {} });
     ReceiverStream::new(receiver)
 }
@@ -114,6 +127,18 @@ impl Connection {
     /// Lifts the limits, because the client is authenticated.
     pub fn end_probation(&mut self) {
         self.probation = None;
+    }
+
+    /// Returns the socket, for its addresses and options.
+    #[must_use]
+    pub fn tcp(&self) -> &TcpStream {
+        &self.tcp
+    }
+
+    /// Ends the probation and returns the socket.
+    #[must_use]
+    pub fn into_tcp(self) -> TcpStream {
+        self.tcp
     }
 
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut TcpStream>> {

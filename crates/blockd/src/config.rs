@@ -45,10 +45,14 @@ pub struct Config {
     pub data_address: Address,
     /// Unix socket for NBD clients.
     pub nbd_socket: PathBuf,
-    /// Optional TCP listen address for NBD clients.
+    /// Optional TCP listen address for NBD clients, which need a user's certificate and a grant.
     pub nbd_tcp: Option<Address>,
-    /// Maximum number of simultaneous NBD connections.
+    /// Maximum number of simultaneous NBD connections on `nbd_socket`.
     pub nbd_clients: usize,
+    /// Maximum number of simultaneous authenticated NBD connections on `nbd_tcp`.
+    pub nbd_tcp_clients: usize,
+    /// Whether this node requires encryption on its connections with other nodes. They are always authenticated.
+    pub encrypt_replication: bool,
     /// Unix socket for the admin API, `/metrics` and `/healthz`.
     pub admin_socket: PathBuf,
     /// Optional TCP listen address for `/metrics` and `/healthz`.
@@ -82,6 +86,8 @@ impl Default for Config {
             nbd_socket: "/run/blockd/nbd.sock".into(),
             nbd_tcp: None,
             nbd_clients: DEFAULT_NBD_CLIENTS,
+            nbd_tcp_clients: crate::export::DEFAULT_TCP_CONNECTIONS,
+            encrypt_replication: true,
             admin_socket: "/run/blockd/admin.sock".into(),
             admin_address: None,
             metad: Vec::new(),

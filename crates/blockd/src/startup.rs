@@ -13,11 +13,11 @@ use crate::control::metad_client::{CallError, MetadClient};
 use crate::control::search::Search;
 use crate::control::thread::{self, Setup};
 use crate::export::Limits;
-use crate::net::listener;
+use crate::net::{Handshaker, listener};
 use crate::ring::Ring;
 use crate::shard::machine::StateMachine;
 use crate::shard::mailbox::{Mailbox, Sender};
-use crate::shard::{ConnectionKind, Shard, StopOutcome};
+use crate::shard::{Shard, StopOutcome};
 use crate::state_dir::{Identity, StateDir, boot_id};
 use crate::sys;
 use anyhow::{Context, bail};
@@ -98,18 +98,14 @@ pub fn run<C: StateMachine>(
         boot_id: boot_id().context("cannot read the kernel's boot id")?,
         seed: daemon::random_u64().context("cannot get random bytes from the kernel")?,
     });
+    let (tls, encrypt) = (member.metad.tls().clone(), config.encrypt_replication);
+    let handshaker = Handshaker::start(tls, encrypt, data.listener, listeners.nbd_port, to_shard.clone())
+        .context("cannot start the handshake thread")?;
     // Sending cannot fail in practice, because the control thread runs until the process exits.
-    let mut shard = Shard::new(machine, ring, (mailbox, wake), move |message| drop(to_control.send(message)));
-    let name = Some(member.registration.name.clone()).filter(|name| !name.is_empty());
-    let name = name.unwrap_or_else(|| identity.node.to_string());
-    shard.configure_exports(&name, Limits { connections: config.nbd_clients, ..Limits::default() });
-    shard.configure_drives(config.device_settings());
-    shard.restore_clients(state.clients()?);
-    shard.listen(data.listener.into(), ConnectionKind::Peer);
-    shard.listen(listeners.nbd.into(), ConnectionKind::Guest { tcp: false });
-    if let Some(port) = listeners.nbd_port {
-        shard.listen(port.into(), ConnectionKind::Guest { tcp: true });
-    }
+    let mut shard =
+        Shard::new(machine, ring, (mailbox, wake), handshaker, move |message| drop(to_control.send(message)));
+    configure_shard(&mut shard, config, &member)?;
+    shard.listen(listeners.nbd.into());
     mount_drives(config, &state, &member)?;
     let info = Arc::new(NodeInfo {
         name: member.registration.name.clone(),
@@ -135,6 +131,22 @@ pub fn run<C: StateMachine>(
         member.report_stopped(&control);
     }
     Ok(outcome)
+}
+
+/// Gives the shard its settings, and what earlier processes have stored for it.
+fn configure_shard<C: StateMachine>(
+    shard: &mut Shard<C>,
+    config: &Config,
+    member: &Member,
+) -> anyhow::Result<()> {
+    let name = Some(member.registration.name.clone()).filter(|name| !name.is_empty());
+    let name = name.unwrap_or_else(|| member.node.to_string());
+    let (connections, tcp_connections) = (config.nbd_clients, config.nbd_tcp_clients);
+    shard.configure_exports(&name, Limits { connections, tcp_connections, ..Limits::default() });
+    shard.configure_drives(config.device_settings());
+    shard.restore_clients(member.state.clients()?);
+    shard.set_members(member.state.members()?);
+    Ok(())
 }
 
 /// Records the failed drives and removes the socket files that this process has created. The control thread may

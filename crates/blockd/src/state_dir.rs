@@ -18,6 +18,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+/// The file that lists the cluster's nodes, each with the id of its key.
+const MEMBERS: &str = "members";
+
 /// How long a new process waits for the previous one to release the directory.
 const LOCK_WAIT: Duration = Duration::from_secs(10);
 
@@ -335,6 +338,28 @@ impl StateDir {
     /// Fails on an I/O error.
     pub fn set_metads(&self, addresses: Vec<String>) -> Result<(), StateError> {
         self.update_list(METADS, |all| *all = addresses)
+    }
+
+    /// Returns the nodes of the cluster and the ids of their keys, as metad last listed them.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn members(&self) -> Result<BTreeMap<NodeId, u128>, StateError> {
+        let parse = |line: &String| {
+            let (node, key) = line.split_once(' ')?;
+            Some((NodeId(node.parse().ok()?), u128::from_str_radix(key, 16).ok()?))
+        };
+        Ok(self.list(MEMBERS)?.iter().filter_map(parse).collect())
+    }
+
+    /// Stores the nodes of the cluster.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn set_members(&self, nodes: &BTreeMap<NodeId, u128>) -> Result<(), StateError> {
+        self.update_list(MEMBERS, |all| {
+            *all = nodes.iter().map(|(node, key)| format!("{} {key:032x}", node.0)).collect()
+        })
     }
 
     fn list(&self, name: &str) -> Result<Vec<String>, StateError> {

@@ -39,22 +39,12 @@ pub fn inherited_sockets() -> io::Result<Vec<OwnedFd>> {
     Ok(sd_notify::listen_fds()?.map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }).collect())
 }
 
-/// Creates an unconnected TCP socket for the family of `address`. It is blocking so that io_uring waits on
-/// it.
-pub fn tcp_socket(address: std::net::SocketAddr) -> io::Result<OwnedFd> {
-    let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-    // SAFETY: the call takes no pointers, and its result is checked before use.
-    let fd = unsafe { libc::socket(family, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0) };
-    if fd < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the descriptor was just created and has no other owner.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
-}
-
-/// Sets `TCP_NODELAY`, so that a frame is not delayed until the previous one is acknowledged.
-pub fn no_delay(fd: &impl AsFd) -> io::Result<()> {
-    set(fd, libc::IPPROTO_TCP, libc::TCP_NODELAY, 1)
+/// Raises the backlog of a listening socket to the system's limit, so that a burst of connections does not make the
+/// kernel drop those of real peers.
+pub fn maximize_backlog(listener: &impl AsFd) -> io::Result<()> {
+    // SAFETY: the call takes no pointers, and the borrow keeps the descriptor open.
+    let r = unsafe { libc::listen(listener.as_fd().as_raw_fd(), libc::c_int::MAX) };
+    if r == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Enables TCP keepalive so that a dead client is detected after about 20 seconds. Until then, its connection

@@ -3,7 +3,7 @@
 use crate::status::describe_refusal;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{BranchId, ClusterId, DriveId, ExportId, Geometry, MountId, NodeId, ProcessNumber, Ticket};
-use proto::{Epoch, Generation};
+use proto::{Epoch, Generation, VolumeId};
 use serde::{Deserialize, Serialize};
 use store::event::Failure;
 use store::{IoId, IoOp, IoResult};
@@ -67,12 +67,14 @@ pub enum Event {
         /// The outcome.
         result: IoResult,
     },
-    /// A peer has connected to this node.
+    /// A member of the cluster has connected to this node, and the I/O layer has authenticated it.
     Accepted {
         /// The id that the I/O layer has assigned to the connection.
         link: LinkId,
+        /// The node that the peer's certificate names. A `Hello` from any other node is refused.
+        peer: NodeId,
     },
-    /// An [`Effect::Dial`] has succeeded.
+    /// An [`Effect::Dial`] has succeeded, and the I/O layer has authenticated the peer as the intended node.
     Dialled {
         /// The connection.
         link: LinkId,
@@ -139,6 +141,8 @@ pub enum Event {
 /// Describes the volume or snapshot behind an export.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ExportInfo {
+    /// The volume, or the volume to which the snapshot belongs.
+    pub volume: VolumeId,
     /// The current name of the volume, or `volume@snapshot`.
     pub name: String,
     /// The branch that holds the data.

@@ -31,7 +31,7 @@ pub mod time;
 pub mod units;
 pub mod wire;
 
-pub use control::{inventory, space, verify};
+pub use control::{access, inventory, space, verify};
 pub use replication::{checksum, configuration, generations, record, views, watermarks};
 pub use wire::{deframer, frame, handshake, message, refusal};
 

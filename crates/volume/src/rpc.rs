@@ -126,6 +126,11 @@ impl Rpc {
         self.last
     }
 
+    /// Returns the drive to which an outstanding request was sent.
+    pub fn drive_of(&self, token: Token) -> Option<DriveIx> {
+        self.drives.get(&token).map(|call| call.drive)
+    }
+
     pub fn take(&mut self, token: Token) -> Option<Call> {
         self.drives.remove(&token)
     }

@@ -210,7 +210,7 @@ impl Cluster {
         self.page(node, "/healthz")
     }
 
-    fn page(&self, node: &str, path: &str) -> Result<String> {
+    pub(crate) fn page(&self, node: &str, path: &str) -> Result<String> {
         let mut socket = UnixStream::connect(self.admin_socket(node))
             .with_context(|| format!("cannot connect to the admin socket of {node}"))?;
         socket.set_read_timeout(Some(Duration::from_secs(30)))?;

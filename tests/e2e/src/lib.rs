@@ -47,6 +47,7 @@ pub mod fio;
 mod host;
 mod json;
 pub mod load;
+mod network;
 pub mod prerequisites;
 pub mod qemu;
 mod wait;

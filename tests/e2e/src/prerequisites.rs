@@ -15,8 +15,8 @@ pub const SKIP_LOG_VARIABLE: &str = "BLOCKD_SKIP_LOG";
 
 /// The third-party NBD clients.
 pub const CLIENTS: &[&str] = &["qemu-img", "qemu-io", "qemu-storage-daemon", "nbdinfo", "nbdcopy", "fio"];
-/// The programs that `jepsen-like` needs for its networks and its file system workload.
-pub const FAULT_INJECTION: &[&str] = &["ip", "tc", "nft", "mke2fs"];
+/// The programs that `jepsen-like` needs for its networks and its file system workload, and the packet capture.
+pub const FAULT_INJECTION: &[&str] = &["ip", "tc", "nft", "mke2fs", "tcpdump"];
 
 /// Returns the Debian 12 package that provides a program.
 fn package_of(program: &str) -> &str {

@@ -91,15 +91,23 @@ impl StorageDaemon {
     /// Starts a daemon that has `volume` open on `node`.
     pub fn start(cluster: &Cluster, node: &str, volume: &str) -> Result<StorageDaemon> {
         let server = format!("server.type=unix,server.path={}", cluster.nbd_socket(node).display());
-        StorageDaemon::start_with(cluster, node, volume, &server)
+        StorageDaemon::start_with(cluster, node, volume, &server, "")
     }
 
-    /// Like [`StorageDaemon::start`], with the options of QEMU's NBD driver that address the node.
-    pub fn start_with(cluster: &Cluster, node: &str, volume: &str, server: &str) -> Result<StorageDaemon> {
+    /// Like [`StorageDaemon::start`], with the options of QEMU's NBD driver that address the node, and further
+    /// `arguments` for the daemon.
+    pub fn start_with(
+        cluster: &Cluster,
+        node: &str,
+        volume: &str,
+        server: &str,
+        arguments: &str,
+    ) -> Result<StorageDaemon> {
         let [export_socket, monitor_socket] =
             ["nbd", "qmp"].map(|extension| cluster.path(&format!("{volume}-{node}.{extension}")));
         let mut process = cluster
             .program("qemu-storage-daemon")
+            .words(arguments)
             .arg("--blockdev")
             .arg(format!("driver=nbd,node-name=disk,{server},export={volume},reconnect-delay=30"))
             .arg("--nbd-server")

@@ -7,7 +7,7 @@
 use crate::sys;
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::net::{IpAddr, TcpStream};
+use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
 /// Identifies the guest behind a connection. `boot` is the kernel's boot id in hexadecimal.
@@ -21,8 +21,9 @@ pub enum ClientId {
     /// A process on this host that blockd cannot see, because of a pid namespace or `hidepid`. `inode` is that of
     /// its pidfd, which is unique within a boot since Linux 6.9. Older kernels leave only the user id.
     HiddenProcess { boot: String, uid: u32, inode: u64 },
-    /// A host that connects over TCP. The port is omitted because it changes with every connection.
-    Host { address: IpAddr },
+    /// A user that connects over TCP. `name` is from its certificate, whose key may be replaced under a running
+    /// guest. `address` tells apart hosts that share a certificate, such as the old and the new host of a guest.
+    User { name: String, address: IpAddr },
 }
 
 /// Whether a client that is not connected still exists.
@@ -47,13 +48,10 @@ impl ClientId {
         })
     }
 
-    /// Identifies the host that connected a TCP socket.
-    ///
-    /// # Errors
-    /// Fails if the connection has already been reset.
-    pub fn of_tcp_peer(socket: &OwnedFd) -> io::Result<ClientId> {
-        let address = TcpStream::from(socket.try_clone()?).peer_addr()?.ip().to_canonical();
-        Ok(ClientId::Host { address })
+    /// Returns whether the client connects over the network.
+    #[must_use]
+    pub fn is_remote(&self) -> bool {
+        matches!(self, ClientId::User { .. })
     }
 
     pub(super) fn presence(&self, current_boot: &str) -> Presence {
@@ -66,7 +64,7 @@ impl ClientId {
                 Ok(_) => Presence::Gone,
                 Err(_) => Presence::Unknown,
             },
-            ClientId::HiddenProcess { .. } | ClientId::Host { .. } => Presence::Unknown,
+            ClientId::HiddenProcess { .. } | ClientId::User { .. } => Presence::Unknown,
         }
     }
 }
@@ -100,7 +98,6 @@ fn parse_start_time(stat: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::net::TcpListener;
     use std::os::unix::net::UnixStream;
 
     #[test]
@@ -117,15 +114,5 @@ mod tests {
     fn process_name_cannot_forge_the_start_time() {
         let stat = b"7 (a) \xff 1) S 1 7 7 0 -1 4194304 90 0 0 0 0 0 0 0 20 0 1 0 4711 5000 200";
         assert_eq!(parse_start_time(stat), Some(4711));
-    }
-
-    #[test]
-    fn tcp_connections_of_one_host_share_an_identity() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        for _ in 0..2 {
-            let _client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-            let id = ClientId::of_tcp_peer(&listener.accept().unwrap().0.into()).unwrap();
-            assert_eq!(id, ClientId::Host { address: [127, 0, 0, 1].into() });
-        }
     }
 }

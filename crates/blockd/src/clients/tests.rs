@@ -17,7 +17,7 @@ fn key(client: ClientId) -> Key {
 }
 
 fn remote() -> Key {
-    key(ClientId::Host { address: [10, 0, 0, 1].into() })
+    key(ClientId::User { name: "u".into(), address: [10, 0, 0, 1].into() })
 }
 
 fn this_process() -> Key {

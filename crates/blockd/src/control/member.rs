@@ -65,6 +65,8 @@ pub struct Member {
     pub mounts: Mounts,
     /// The node's state directory.
     pub state: Arc<StateDir>,
+    /// The nodes of the cluster and the ids of their keys. It is empty until metad has sent them.
+    pub(super) members: watch::Sender<BTreeMap<NodeId, u128>>,
     shard: Sender<ToShard>,
     /// The drives to register, by id, and a counter that increases with every addition.
     drives: Mutex<(BTreeMap<u64, RegisterDrive>, u64)>,
@@ -103,6 +105,7 @@ impl Member {
             mounts: Mounts::default(),
             state,
             shard,
+            members: watch::Sender::default(),
             drives: Mutex::default(),
             registration_needed: Notify::new(),
             registered: watch::Sender::new(None),
@@ -255,6 +258,9 @@ impl Member {
                     );
                     locked(&self.snapshot).nodes.clone_from(nodes);
                 }
+                if let WatchUpdate::Access(list) = &update {
+                    self.members.send_replace(list.nodes.clone());
+                }
                 self.shard.send(ToShard::Watch(update));
             }
             Err(error) => {
@@ -306,13 +312,6 @@ impl Member {
                 let response =
                     resolve_bases(&export, &snapshots, async |request| self.look_up(&request).await).await;
                 self.shard.send(ToShard::ChangeBases { connection, export, response });
-            }
-            ToControl::Resolve { link, address } => {
-                let found = tokio::net::lookup_host(&address).await.map(|mut a| a.next());
-                if let Err(error) = &found {
-                    tracing::warn!(address, %error, "cannot resolve a peer's address");
-                }
-                self.shard.send(ToShard::Resolved { link, address: found.ok().flatten() });
             }
             ToControl::SaveClients { text } => self.save_clients(text).await,
             ToControl::Failed { drive } => {

@@ -18,10 +18,16 @@ pub fn render(status: &Status, drives: &[DriveReport], snapshot: &ClusterSnapsho
     gauge("blockd_guest_connections", "Connected NBD clients", status.clients);
     gauge("blockd_guest_requests_in_flight", "Guest requests that have not completed", status.in_flight);
     gauge("blockd_peer_connections", "Connections to other nodes", status.links);
+    gauge(
+        "blockd_peer_connections_unencrypted",
+        "Peer connections without encryption",
+        status.unencrypted_links,
+    );
     gauge("blockd_sessions", "Sessions on this node, including maintenance", snapshot.sessions.len());
     let mut counter = |name, help, total| page.add(name, help, Counter(total));
     counter("blockd_guest_requests", "Guest requests received", status.requests);
     counter("blockd_guest_connections_rejected", "NBD clients dropped because of a limit", status.rejected);
+    counter("blockd_handshakes_failed", "Connections that were not authenticated", status.failed_handshakes);
     counter("blockd_peer_received_bytes", "Bytes received from other nodes", status.link_bytes_in);
     counter("blockd_peer_sent_bytes", "Bytes sent to other nodes", status.link_bytes_out);
     counter("blockd_event_loop_iterations", "Iterations of the event loop", status.iterations);

@@ -20,11 +20,11 @@ mod upkeep;
 use crate::device::Drive;
 use crate::export::ConnId;
 use crate::export::latency::Latencies;
+use crate::net::{NbdClient, Socket};
 use crate::shard::drives::DriveCounts;
 use node::{DriveState, LinkId, PendingAttachment};
 use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
-use proto::{BranchId, DriveId, Generation, MountId, Time};
-use std::net::SocketAddr;
+use proto::{BranchId, DriveId, Generation, MountId, NodeId, Time};
 use store::event::Failure;
 use store::{IoId, IoResult};
 
@@ -75,13 +75,6 @@ pub enum ToControl {
         export: String,
         /// Names of snapshots of the export's volume.
         snapshots: Vec<String>,
-    },
-    /// Resolve a peer's host name and respond with [`ToShard::Resolved`].
-    Resolve {
-        /// The link that is waiting for the address.
-        link: LinkId,
-        /// The peer's `host:port`.
-        address: String,
     },
     /// Store the clients' records durably and respond with [`ToShard::ClientsSaved`].
     SaveClients {
@@ -135,13 +128,22 @@ pub enum ToShard {
         /// The generations, or `None` if metad is unavailable.
         response: Option<ChangeBases>,
     },
-    /// The response to [`ToControl::Resolve`].
-    Resolved {
-        /// The link that is waiting for the address.
-        link: LinkId,
-        /// The address, or `None` if the name could not be resolved.
-        address: Option<SocketAddr>,
+    /// A node has connected and proved its identity.
+    Accepted {
+        /// The node that the certificate names. It may have been removed from the cluster.
+        peer: NodeId,
+        /// The connection.
+        socket: Socket,
     },
+    /// An attempt to connect to a node has ended.
+    Dialled {
+        /// The link.
+        link: LinkId,
+        /// The connection, or `None` if the node could not be reached or authenticated.
+        socket: Option<Socket>,
+    },
+    /// An NBD client has connected over TCP and proved its identity.
+    NbdClient(NbdClient),
     /// The response to [`ToControl::SaveClients`]. An error names the file and the cause.
     ClientsSaved(Result<(), String>),
     /// Mount a drive.
@@ -191,6 +193,10 @@ pub struct Status {
     pub requests: u64,
     /// Number of connections to other nodes.
     pub links: usize,
+    /// Number of connections to other nodes that are not encrypted.
+    pub unencrypted_links: usize,
+    /// TCP connections of the data path that ended before their peer was accepted, since startup.
+    pub failed_handshakes: u64,
     /// Bytes received from other nodes since startup.
     pub link_bytes_in: u64,
     /// Bytes queued for other nodes since startup.

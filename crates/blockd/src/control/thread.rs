@@ -64,8 +64,7 @@ pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
         let server = || Server::builder().accept_http1(true);
         serve(server().add_routes(admin::routes(&member, &info)).serve_with_incoming(socket));
         if let Some(port) = admin_port {
-            port.set_nonblocking(true)?;
-            let port = api::listener::bounded(tokio::net::TcpListener::from_std(port)?);
+            let port = api::listener::bounded(crate::net::accept::bounded(port)?);
             // The TCP port has no access control, so it serves only the read-only pages.
             serve(
                 server()

@@ -1,5 +1,5 @@
 //! Periodic tasks of the control thread. They feed systemd's watchdog, and keep the node's knowledge of its drives
-//! and of the metads current.
+//! and of the cluster current.
 
 use super::member::Member;
 use super::{ToControl, ToShard};
@@ -14,6 +14,7 @@ pub fn spawn(member: &Arc<Member>) {
     tokio::spawn(measure_drives(member.clone()));
     tokio::spawn(forget_removed_drives(member.clone()));
     tokio::spawn(store_metad_addresses(member.clone()));
+    tokio::spawn(store_members(member.clone()));
 }
 
 /// Feeds the watchdog after each round trip through the shard's event loop, so that a hang of either thread stops it.
@@ -69,6 +70,22 @@ async fn store_metad_addresses(member: Arc<Member>) {
             if let Err(error) = member.update_state_dir(move |state| state.set_metads(current)).await {
                 tracing::warn!(%error, "cannot record the metads' addresses in state_dir");
             }
+        }
+    }
+}
+
+/// Stores the cluster's nodes and their keys, so that the next start accepts their connections even without metad.
+async fn store_members(member: Arc<Member>) {
+    let mut members = member.members.subscribe();
+    members.mark_changed();
+    while members.changed().await.is_ok() {
+        let current = members.borrow_and_update().clone();
+        if !current.is_empty()
+            && let Err(error) = member.update_state_dir(move |state| state.set_members(&current)).await
+        {
+            tracing::warn!(%error, "cannot record the cluster's nodes in state_dir");
+            tokio::time::sleep(INTERVAL).await;
+            members.mark_changed();
         }
     }
 }

@@ -5,9 +5,10 @@
 
 use crate::clients::ClientId;
 use crate::net::Stream;
-use crate::ring::{Fd, Outgoing, Ring};
+use crate::ring::{Outgoing, Ring};
 use crate::shard::Tag;
 use nbd::{Piece, Server};
+use proto::access::Grant;
 use proto::{BranchId, ExportId, PageBuf, Payload, Time};
 use std::sync::OnceLock;
 
@@ -19,8 +20,8 @@ pub(super) struct Connection {
     pub server: Server,
     pub client: ClientId,
     stream: Stream,
-    /// Input that the protocol machine has not consumed: the buffer, and the start and end offsets in it.
-    input: Option<(Vec<u8>, usize, usize)>,
+    /// For a remote client, the grant for the export that it has named last.
+    pub grant: Option<Grant>,
     /// The export that the client has opened or is opening. Exports are not shared between connections.
     pub export: Option<ExportId>,
     /// Whether a poll for hang-up has been submitted.
@@ -37,15 +38,19 @@ pub(super) struct Connection {
     pub partial_write_bytes: usize,
     /// When data was last received.
     pub last_received: Time,
+    /// Total length in bytes of the reads that have started and not completed.
+    pub reading: usize,
+    /// When the latest send was started.
+    send_started: Time,
 }
 
 impl Connection {
-    pub fn new(fd: Fd, client: ClientId) -> Connection {
+    pub fn new(stream: Stream, server: Server, client: ClientId) -> Connection {
         Connection {
-            server: Server::new(),
+            server,
             client,
-            stream: Stream::new(fd),
-            input: None,
+            stream,
+            grant: None,
             export: None,
             hang_up_polled: false,
             context_branches: Vec::new(),
@@ -54,40 +59,42 @@ impl Connection {
             must_reconnect: false,
             partial_write_bytes: 0,
             last_received: Time::ZERO,
+            reading: 0,
+            send_started: Time::ZERO,
         }
     }
 
-    pub fn fd(&self) -> Fd {
-        self.stream.fd()
+    /// Returns the id of a remote client's key.
+    pub fn key(&self) -> Option<u128> {
+        self.stream.key()
+    }
+
+    /// Closes the socket. `tag` is that of a send.
+    pub fn close(self, ring: &mut Ring<Tag>, tag: Tag) {
+        self.stream.close(ring, tag);
     }
 
     /// Stores the first `len` bytes of `buf` as unconsumed input.
-    pub fn received(&mut self, buf: Vec<u8>, n: usize) {
-        self.stream.received();
-        self.input = Some((buf, 0, n));
+    pub fn received(&mut self, buf: Vec<u8>, len: usize) {
+        self.stream.received(buf, len);
     }
 
     /// Passes unconsumed input to the protocol machine. Returns true if it consumed any.
-    pub fn feed_input(&mut self) -> bool {
-        let Some((buf, from, to)) = &mut self.input else { return false };
-        let taken = self.server.receive(&buf[*from..*to]);
-        *from += taken;
-        if from == to
-            && let Some((buf, ..)) = self.input.take()
-        {
-            self.stream.reuse(buf);
-        }
-        taken > 0
+    ///
+    /// # Errors
+    /// Fails if TLS has failed or ended.
+    pub fn feed_input(&mut self) -> std::io::Result<bool> {
+        Ok(self.holds_input() && self.stream.read(|bytes| self.server.receive(bytes))? > 0)
     }
 
     /// Starts a receive if the protocol machine wants more input. Otherwise polls for hang-up, so that the
     /// queued requests of a disconnected client are dropped even though nothing reads its socket.
     pub fn receive(&mut self, ring: &mut Ring<Tag>, tag: Tag) {
-        if self.input.is_none() && self.server.wants_input() {
+        if !self.stream.has_input() && self.server.wants_input() {
             self.stream.receive(ring, tag);
         } else if !self.hang_up_polled {
             self.hang_up_polled = true;
-            ring.hang_up(self.fd(), tag);
+            ring.hang_up(self.stream.fd(), tag);
         }
     }
 
@@ -117,10 +124,12 @@ impl Connection {
 
     /// Sends output until there is none left or a send has to wait. Returns false if the client has
     /// disconnected.
-    pub fn flush(&mut self, ring: &mut Ring<Tag>, tag: Tag) -> bool {
+    pub fn flush(&mut self, now: Time, ring: &mut Ring<Tag>, tag: Tag) -> bool {
+        if !self.stream.is_sending() {
+            self.send_started = now;
+        }
         self.collect();
-        while let Some((result, out)) = self.stream.flush(ring, tag) {
-            self.recycle(out);
+        while let Some(result) = self.stream.flush(ring, tag, |buffer| self.server.recycle(buffer)) {
             if result.is_err() {
                 return false;
             }
@@ -131,18 +140,22 @@ impl Connection {
 
     /// Handles the completion of a send.
     pub fn sent(&mut self, out: Outgoing) {
-        self.stream.sent();
-        self.recycle(out);
+        self.stream.sent(out, |buffer| self.server.recycle(buffer));
     }
-    fn recycle(&mut self, out: Outgoing) {
-        for buffer in out.into_buffers() {
-            self.server.recycle(buffer);
-        }
+
+    /// Returns the size in bytes of the replies that the client has not taken yet.
+    pub fn unsent(&self) -> usize {
+        self.server.output_len() + self.stream.unsent()
+    }
+
+    /// Returns since when a send has been waiting for the client to read.
+    pub fn blocked_since(&self) -> Option<Time> {
+        self.stream.is_sending().then_some(self.send_started)
     }
 
     /// Returns whether there is buffered input that the protocol machine would accept now.
     pub fn holds_input(&self) -> bool {
-        self.input.is_some() && self.server.wants_input()
+        self.stream.has_input() && self.server.wants_input()
     }
 
     /// Returns whether all output has been sent.

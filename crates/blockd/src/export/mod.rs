@@ -9,19 +9,24 @@
 //! - Every connection has its own export, even if several open the same volume. The state machine therefore
 //!   learns of each disconnect and can drop that client's queued requests.
 //! - A client's handshake completes only once its record in [`Clients`] is durable.
+//! - A remote client learns only of the volumes that are granted to its user, and is disconnected when it loses the
+//!   grant for its export.
 //! - A connection's memory is bounded by the credit of its protocol machine, and [`Limits`] bounds the total.
 //!   A client that hangs, sends garbage or disconnects does not affect the others.
 
+mod access;
 mod budget;
 mod connection;
 mod convert;
 pub mod latency;
+mod replies;
 
 use crate::clients::{ClientId, Clients, Disk, Key};
 use crate::control::{ChangeBases, ExportStatus, ToControl, VolumeQuery};
-use crate::net::SocketOp;
+use crate::net::{NbdClient, Socket, SocketOp, Stream};
 use crate::ring::{Errno, Outgoing, Ring};
 use crate::shard::Tag;
+use access::Access;
 use budget::Budget;
 use connection::Connection;
 use latency::{Kind, Latencies, Timer};
@@ -29,6 +34,7 @@ use nbd::{Query, RefusalKind, Refused, RequestId};
 use node::{Event, ExportError, ExportInfo, ResumePoint};
 use proto::control::MetaResponse;
 use proto::{ExportId, Generation, Geometry, Map, Span, Ticket, Time};
+use replies::Replies;
 use slab::Slab;
 use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -63,13 +69,18 @@ struct PendingRequest {
     timer: Timer,
     /// The budget entry that the request counts against, if it is an extent lookup.
     lookup: Option<budget::LookupKey>,
+    /// The length in bytes if the request is a read, and otherwise 0.
+    read_bytes: usize,
+    remote: bool,
 }
 
 /// Limits on the resources that NBD clients may use.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Maximum number of simultaneous connections.
+    /// Maximum number of simultaneous connections on the Unix socket.
     pub connections: usize,
+    /// Maximum number of simultaneous authenticated connections over TCP.
+    pub tcp_connections: usize,
     /// Time that a client has from connecting until it selects an export.
     pub handshake: Span,
     /// The process's limit on open files (`RLIMIT_NOFILE`).
@@ -78,6 +89,9 @@ pub struct Limits {
     pub reserved_descriptors: u64,
     /// Maximum total bytes buffered for writes whose data has not fully arrived.
     pub partial_write_bytes: usize,
+    /// Maximum total bytes of reads in progress and of unsent replies. It applies to local and to remote clients
+    /// separately.
+    pub reply_bytes: usize,
 }
 
 impl Default for Limits {
@@ -87,16 +101,22 @@ impl Default for Limits {
         let reserved_descriptors = RESERVED_DESCRIPTORS.min(descriptors / 2);
         Limits {
             connections: DEFAULT_CONNECTIONS,
+            tcp_connections: DEFAULT_TCP_CONNECTIONS,
             handshake: HANDSHAKE_TIMEOUT,
             descriptors,
             reserved_descriptors,
             partial_write_bytes: PARTIAL_WRITE_BYTES,
+            reply_bytes: REPLY_BYTES,
         }
     }
 }
 
 /// Default of [`Limits::connections`].
 const DEFAULT_CONNECTIONS: usize = 1024;
+/// Default of [`Limits::tcp_connections`].
+pub const DEFAULT_TCP_CONNECTIONS: usize = 256;
+/// Default of [`Limits::reply_bytes`].
+const REPLY_BYTES: usize = 256 << 20;
 /// Default of [`Limits::handshake`].
 const HANDSHAKE_TIMEOUT: Span = Span::secs(30);
 /// Default of [`Limits::reserved_descriptors`].
@@ -147,6 +167,8 @@ pub struct Exports {
     /// Whether the node is shutting down.
     draining: bool,
     budget: Budget,
+    replies: Replies,
+    access: Access,
     /// Events for the state machine, in order.
     pub events: VecDeque<Event>,
     /// Messages for the control thread.
@@ -191,6 +213,7 @@ impl Exports {
             .min(reconnecting)
             .min(self.records.next_wake())
             .min(self.deferred_wake())
+            .min(self.replies.next_wake())
     }
 
     /// Resumes the connections whose requests did not complete in time for a reconnect.
@@ -240,36 +263,53 @@ impl Exports {
     }
 
     /// Returns the reason to reject a newly accepted socket, if a limit is reached.
-    fn rejection_reason(&self, socket: &OwnedFd) -> Option<&'static str> {
+    fn rejection_reason(&self, socket: &Socket, remote: bool) -> Option<&'static str> {
+        let Limits { connections, tcp_connections, descriptors, reserved_descriptors, .. } = self.limits;
         // The kernel assigns the lowest free descriptor, so its number is a lower bound on the descriptors in
-        // use.
-        let taken = u64::try_from(socket.as_raw_fd()).expect("descriptors are not negative");
-        if self.connections.len() >= self.limits.connections {
-            Some("the connection limit (nbd_clients) is reached")
-        } else if taken + self.limits.reserved_descriptors >= self.limits.descriptors {
-            Some("too few file descriptors are left; raise the limit on open files (LimitNOFILE)")
-        } else {
-            None
+        // use. Remote clients leave half of them to local ones.
+        let taken = u64::try_from(socket.fd().as_raw_fd()).expect("descriptors are not negative");
+        let available = descriptors.saturating_sub(reserved_descriptors) / if remote { 2 } else { 1 };
+        let count = self.connections.values().filter(|conn| conn.client.is_remote() == remote).count();
+        match remote {
+            false if count >= connections => Some("the connection limit (nbd_clients) is reached"),
+            true if count >= tcp_connections => Some("the connection limit (nbd_tcp_clients) is reached"),
+            _ if taken >= available => {
+                Some("too few file descriptors are left; raise the limit on open files (LimitNOFILE)")
+            }
+            _ => None,
         }
     }
 
-    /// Takes over a newly accepted connection, or closes it if a limit is reached.
-    pub fn accept(&mut self, ring: &mut Ring<Tag>, socket: OwnedFd, tcp: bool) {
-        if let Some(reason) = self.rejection_reason(&socket) {
-            return self.log_rejection(reason);
+    /// Takes over a connection from the Unix socket, or closes it if a limit is reached.
+    pub fn accept_local(&mut self, ring: &mut Ring<Tag>, socket: OwnedFd) {
+        match ClientId::of_unix_peer(&socket, self.records.boot()) {
+            Ok(client) => self.accept(ring, Socket::local(socket), nbd::Server::new(), client),
+            Err(error) => self.log_rejection(&format!("it cannot be identified: {error}")),
         }
-        let client = if tcp {
-            ClientId::of_tcp_peer(&socket)
+    }
+
+    /// Takes over an authenticated TCP connection, or closes it if its user was deleted or a limit is reached.
+    pub fn accept_remote(&mut self, ring: &mut Ring<Tag>, NbdClient { socket, client, prelude }: NbdClient) {
+        if self.access.user(&client, socket.key()).is_some() {
+            self.accept(ring, socket, nbd::Server::after_starttls(&prelude), client);
         } else {
-            ClientId::of_unix_peer(&socket, self.records.boot())
-        };
-        let client = match client {
-            Ok(client) => client,
-            Err(error) => return self.log_rejection(&format!("it cannot be identified: {error}")),
-        };
+            self.log_rejection("its certificate was replaced, or its user was deleted");
+        }
+    }
+
+    fn accept(&mut self, ring: &mut Ring<Tag>, socket: Socket, server: nbd::Server, client: ClientId) {
+        if let Some(reason) = self.rejection_reason(&socket, client.is_remote()) {
+            self.log_rejection(reason);
+            // A connection that has not selected an export makes way, so that idle ones cannot lock guests out.
+            let is_idle =
+                |conn: &Connection| conn.export.is_none() && conn.client.is_remote() == client.is_remote();
+            let oldest = self.handshakes.iter().find(|(_, id)| self.connections.get(id).is_some_and(is_idle));
+            let Some(&(_, oldest)) = oldest else { return };
+            self.drop_connection(ring, oldest);
+        }
         let id = ConnId(self.next_connection);
         self.next_connection += 1;
-        let mut conn = Connection::new(ring.add(socket), client);
+        let mut conn = Connection::new(Stream::new(ring, socket), server, client);
         if self.draining {
             conn.server.drain();
         }
@@ -314,7 +354,10 @@ impl Exports {
         let mut progressed = false;
         loop {
             let Some(conn) = self.connections.get_mut(&id) else { return progressed };
-            let progress = conn.feed_input();
+            let Ok(progress) = conn.feed_input() else {
+                self.drop_connection(ring, id);
+                return true;
+            };
             let mut dispatched = false;
             while let Some(ask) = self.connections.get_mut(&id).and_then(|conn| conn.server.poll()) {
                 dispatched = true;
@@ -345,6 +388,12 @@ impl Exports {
     /// Dispatches one request of a protocol machine.
     fn dispatch(&mut self, id: ConnId, ask: Query) {
         match ask {
+            Query::Export { name, .. } if let Err(refused) = self.check_grant(id, &name) => {
+                self.reply_export(id, Err(refused));
+            }
+            Query::Contexts { name, .. } if let Err(refused) = self.check_grant(id, &name) => {
+                self.answer_contexts(id, Err(refused));
+            }
             Query::List => {
                 self.to_control.push(ToControl::Volumes { query: VolumeQuery::List(id), name: None })
             }
@@ -352,7 +401,8 @@ impl Exports {
             Query::Export { name, open: false } => self.describe_export(id, name),
             Query::Contexts { name, since } => self.negotiate_contexts(id, name, since),
             Query::Request { id: request, op } => {
-                if let Some(op) = self.admit(id, request, op) {
+                let op = self.admit(id, request, op).and_then(|op| self.admit_read(id, request, op));
+                if let Some(op) = op {
                     self.submit_request(id, request, op);
                 }
             }
@@ -373,8 +423,11 @@ impl Exports {
         let timer = Timer { kind: Kind::of(&op), since: self.now };
         let lookup = self.lookup_key(id, &op);
         lookup.into_iter().for_each(|key| self.budget.start_lookup(self.now, key));
-        let ticket =
-            Ticket(self.tickets.insert(PendingRequest { connection: id, request, timer, lookup }) as u64);
+        let conn = self.connections.get_mut(&id).expect("the requesting connection exists");
+        let (read_bytes, remote) = (replies::read_bytes(&op), conn.client.is_remote());
+        conn.reading += read_bytes;
+        let pending = PendingRequest { connection: id, request, timer, lookup, read_bytes, remote };
+        let ticket = Ticket(self.tickets.insert(pending) as u64);
         let request = GuestRequest { ticket, op: convert::guest_op(op) };
         self.events.push_back(Event::Guest { export, request });
     }
@@ -383,7 +436,11 @@ impl Exports {
     /// without metad. Snapshots always need metad, because the name may now refer to a different snapshot.
     fn describe_export(&mut self, id: ConnId, name: String) {
         let open = |entry: &Export| match &entry.phase {
-            Phase::Open(info) if entry.key.volume == name && !info.read_only => Some(convert::export(info)),
+            Phase::Open(info)
+                if entry.key.volume == name && !info.read_only && self.may_see(id, info.volume) =>
+            {
+                Some(convert::export(info))
+            }
             _ => None,
         };
         if let Some(export) = self.exports.values().find_map(open) {
@@ -455,10 +512,11 @@ impl Exports {
     }
 
     /// Replies to `NBD_OPT_GO` or `NBD_OPT_INFO`.
-    fn reply_export(&mut self, id: ConnId, response: Result<nbd::Export, Refused>) {
+    fn reply_export(&mut self, id: ConnId, mut response: Result<nbd::Export, Refused>) {
         if let Some(conn) = self.connections.get_mut(&id) {
-            if response.is_err() {
-                conn.export = None;
+            match &mut response {
+                Ok(export) => export.read_only |= conn.grant.as_ref().is_some_and(|grant| grant.read_only),
+                Err(_) => conn.export = None,
             }
             conn.server.respond_export(response);
             conn.resume = true;
@@ -468,6 +526,14 @@ impl Exports {
 
     /// Continues the client's handshake after the state machine has opened its export.
     pub fn opened(&mut self, export: ExportId, info: ExportInfo) {
+        // The name may denote another volume by now than it did when the grants were sent.
+        if let Some(Export { key, client: Some(id), .. }) = self.exports.get(&export)
+            && !self.may_see(*id, info.volume)
+        {
+            self.reply_export(*id, Err(access::refusal(&self.node, &key.client, &key.volume)));
+            return self.close(export, false);
+        }
+        self.select_grant(export, info.volume);
         let disk = Disk { point: info.point, size: info.geometry.size, read_only: info.read_only };
         self.record_client(export, Phase::Open(Box::new(info)), disk);
     }
@@ -581,6 +647,7 @@ impl Exports {
         pending.lookup.into_iter().for_each(|key| self.budget.finish_lookup(pending.timer.since, key));
         self.latencies.record(pending.timer.kind, now.since(pending.timer.since));
         let Some(conn) = self.connections.get_mut(&pending.connection) else { return };
+        conn.reading -= pending.read_bytes;
         match result {
             // During shutdown, send no reply. A client that reconnects then retries, and its guest sees a
             // pause instead of an error. At any other time the error must be reported, because another guest
@@ -594,6 +661,8 @@ impl Exports {
 
     /// Handles the response to [`ToControl::Volumes`].
     pub fn volumes_resolved(&mut self, query: VolumeQuery, response: MetaResponse) {
+        let (VolumeQuery::List(id) | VolumeQuery::Info(id, _)) = query;
+        let response = self.hide_others(id, response);
         match query {
             VolumeQuery::List(id) => {
                 if let Some(conn) = self.connections.get_mut(&id) {
@@ -630,7 +699,10 @@ impl Exports {
         while let Some(id) = self.dirty.pop() {
             let Some(conn) = self.connections.get_mut(&id) else { continue };
             conn.dirty = false;
-            let connected = conn.flush(ring, Tag::Guest(id, SocketOp::Send));
+            let connected = conn.flush(self.now, ring, Tag::Guest(id, SocketOp::Send));
+            if conn.blocked_since().is_some() {
+                self.replies.check_soon(self.now);
+            }
             if !connected || conn.is_finished() || conn.can_reconnect() {
                 self.drop_connection(ring, id);
             } else if conn.holds_input() {
@@ -644,6 +716,7 @@ impl Exports {
             progressed |= self.pump(ring, id);
         }
         self.unblocked = unblocked;
+        self.start_deferred_reads(ring);
         self.to_control.extend(self.records.begin_save().map(|text| ToControl::SaveClients { text }));
         progressed
     }
@@ -651,11 +724,13 @@ impl Exports {
     fn drop_connection(&mut self, ring: &mut Ring<Tag>, id: ConnId) {
         let Some(conn) = self.connections.remove(&id) else { return };
         self.release(id, conn.partial_write_bytes);
-        ring.close(conn.fd());
-        let Some(export) = conn.export else { return };
+        self.replies.forget(id);
+        let (export, deliberate) = (conn.export, conn.server.received_disconnect());
+        conn.close(ring, Tag::Guest(id, SocketOp::Send));
+        let Some(export) = export else { return };
         match self.exports.get_mut(&export) {
             Some(entry) if matches!(entry.phase, Phase::Opening(_)) => entry.client = None,
-            Some(_) => self.close(export, conn.server.received_disconnect()),
+            Some(_) => self.close(export, deliberate),
             None => {}
         }
     }

@@ -1,18 +1,21 @@
-//! TCP connections between nodes. This module only moves bytes, and the state machine handles framing and
-//! handshakes.
+//! TCP connections between nodes. This module moves bytes and enforces membership. The [`Handshaker`] authenticates
+//! the peers, and the state machine handles framing.
 //!
 //! The state machine assigns the ids of outgoing links. Incoming links get ids with the top bit set, so the
 //! two ranges cannot collide.
+//!
+//! # Invariants
+//!
+//! - The peer of every link has proved its identity, was a member when it connected, and has not been removed since.
 
-use super::{SocketOp, Stream};
-use crate::ring::{Address, Errno, Ring};
+use super::{Handshaker, Socket, SocketOp, Stream};
+use crate::ring::{Errno, Outgoing, Ring};
 use crate::shard::Tag;
-use crate::sys;
 use node::{Event, LinkId};
-use proto::Map;
-use std::collections::VecDeque;
-use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
+use proto::access::AccessList;
+use proto::{Map, NodeId};
+use std::collections::{BTreeMap, VecDeque};
+use tokio::task::AbortHandle;
 
 /// Maximum unsent bytes per link, beyond which the link is closed. Flow control keeps a busy link far below this,
 /// so only a faulty peer that sends requests without reading the replies can reach it.
@@ -22,8 +25,7 @@ const INCOMING_BIT: u64 = 1 << 63;
 
 struct Link {
     stream: Stream,
-    /// Whether the connection is established.
-    up: bool,
+    peer: NodeId,
     /// Whether the link is in the list of links to flush.
     dirty: bool,
 }
@@ -32,6 +34,10 @@ struct Link {
 #[derive(Default)]
 pub struct Links {
     links: Map<LinkId, Link>,
+    /// The outgoing links that the handshaker is establishing.
+    dialling: Map<LinkId, (NodeId, AbortHandle)>,
+    /// The nodes of the cluster, with the ids of their keys.
+    members: BTreeMap<NodeId, u128>,
     dirty: Vec<LinkId>,
     /// Number of incoming links so far.
     accepted: u64,
@@ -41,72 +47,88 @@ pub struct Links {
     pub bytes_in: u64,
     /// Total bytes queued for sending.
     pub bytes_out: u64,
+    /// Number of authenticated connections that were refused because the peer is not a member.
+    pub refused: u64,
 }
 
 impl Links {
-    /// Takes over an incoming connection.
-    pub fn accept(&mut self, ring: &mut Ring<Tag>, socket: OwnedFd) -> Event {
-        set_socket_options(&socket);
+    /// Sets the nodes that may connect, and closes the links of those that were removed or have another key now. Their
+    /// events are appended to `events`.
+    ///
+    /// The links of nodes that a restored metad does not know yet stay open, so that guests continue meanwhile.
+    pub fn set_members(&mut self, ring: &mut Ring<Tag>, list: &AccessList, events: &mut VecDeque<Event>) {
+        let removed = self.links.iter().filter(|(_, Link { peer, stream, .. })| {
+            list.removed.contains(peer) || list.nodes.get(peer).is_some_and(|key| Some(*key) != stream.key())
+        });
+        for (link, node) in removed.map(|(link, entry)| (*link, entry.peer)).collect::<Vec<_>>() {
+            tracing::info!(%node, "closing a peer connection: the node was removed or replaced");
+            events.extend(self.lost(ring, link));
+        }
+        self.members.clone_from(&list.nodes);
+    }
+
+    /// Takes over an incoming connection from `peer`, or closes it if that is not a member.
+    pub fn accept(&mut self, ring: &mut Ring<Tag>, peer: NodeId, socket: Socket) -> Option<Event> {
         let link = LinkId(INCOMING_BIT | self.accepted);
         self.accepted += 1;
-        let mut stream = Stream::new(ring.add(socket));
-        stream.receive(ring, Tag::Link(link, SocketOp::Receive));
-        self.links.insert(link, Link { stream, up: true, dirty: false });
-        Event::Accepted { link }
+        self.add(ring, link, peer, socket).then_some(Event::Accepted { link, peer })
     }
 
-    /// Starts an outgoing connection. Returns an event if it fails immediately.
-    ///
-    /// # Panics
-    /// Panics if the top bit of `link` is set.
-    pub fn dial(&mut self, ring: &mut Ring<Tag>, link: LinkId, address: SocketAddr) -> Option<Event> {
-        assert_eq!(link.0 & INCOMING_BIT, 0, "the top bit is reserved for incoming links");
-        let socket = match sys::tcp_socket(address) {
-            Ok(s) => s,
-            Err(error) => {
-                tracing::warn!(%address, %error, "cannot create a socket for a peer connection");
-                return Some(Event::LinkClosed { link });
-            }
-        };
-        set_socket_options(&socket);
-        let fd = ring.add(socket);
-        ring.connect(fd, Address::of(address), Tag::Link(link, SocketOp::Connect));
-        self.links.insert(link, Link { stream: Stream::new(fd), up: false, dirty: false });
-        None
-    }
-
-    /// Handles the completion of a connect.
-    pub fn connected(
-        &mut self,
-        ring: &mut Ring<Tag>,
-        link: LinkId,
-        result: Result<(), Errno>,
-    ) -> Option<Event> {
-        let entry = self.links.get_mut(&link)?;
-        if let Err(errno) = result {
-            tracing::debug!(link = link.0, error = %std::io::Error::from_raw_os_error(errno), "cannot connect to a peer");
-            return self.lost(ring, link);
+    fn add(&mut self, ring: &mut Ring<Tag>, link: LinkId, peer: NodeId, socket: Socket) -> bool {
+        if socket.key().is_none_or(|key| self.members.get(&peer) != Some(&key)) {
+            self.refused += 1;
+            tracing::debug!(node = %peer, "refusing a peer connection: the node is not a member");
+            return false;
         }
-        entry.up = true;
-        entry.stream.receive(ring, Tag::Link(link, SocketOp::Receive));
-        Some(Event::Dialled { link })
-    }
-
-    /// Handles a completed receive of `len` bytes. Returns true if the link still exists, in which case the
-    /// caller must deliver the bytes and then call [`Links::receive_next`].
-    pub fn received(&mut self, link: LinkId, len: usize) -> bool {
-        let Some(entry) = self.links.get_mut(&link) else { return false };
-        entry.stream.received();
-        self.bytes_in += len as u64;
+        let mut stream = Stream::new(ring, socket);
+        stream.receive(ring, Tag::Link(link, SocketOp::Receive));
+        self.links.insert(link, Link { stream, peer, dirty: false });
         true
     }
 
-    /// Starts the next receive, reusing `buf`.
-    pub fn receive_next(&mut self, ring: &mut Ring<Tag>, link: LinkId, buf: Vec<u8>) {
+    /// Starts an outgoing connection to `node` at `address`, a `host:port`.
+    ///
+    /// # Panics
+    /// Panics if the top bit of `link` is set.
+    pub fn dial(&mut self, handshaker: &Handshaker, link: LinkId, node: NodeId, address: String) {
+        assert_eq!(link.0 & INCOMING_BIT, 0, "the top bit is reserved for incoming links");
+        self.dialling.insert(link, (node, handshaker.dial(link, node, address)));
+    }
+
+    /// Handles the result of [`Links::dial`], which is `None` after a failure.
+    pub fn dialled(&mut self, ring: &mut Ring<Tag>, link: LinkId, socket: Option<Socket>) -> Option<Event> {
+        let (node, _) = self.dialling.remove(&link)?;
+        let is_up = socket.is_some_and(|socket| self.add(ring, link, node, socket));
+        Some(if is_up { Event::Dialled { link } } else { Event::LinkClosed { link } })
+    }
+
+    /// Handles a completed receive of `len` bytes. The caller must then call [`Links::read`] until it returns false.
+    pub fn received(&mut self, link: LinkId, buf: Vec<u8>, len: usize) {
         if let Some(entry) = self.links.get_mut(&link) {
-            entry.stream.reuse(buf);
+            entry.stream.received(buf, len);
+            self.bytes_in += len as u64;
+        }
+    }
+
+    /// Passes the next part of the link's input to `deliver` and returns true, or else starts the next receive.
+    ///
+    /// # Errors
+    /// Fails if the input is not authentic or has ended. The caller must then call [`Links::lost`].
+    pub fn read(
+        &mut self,
+        ring: &mut Ring<Tag>,
+        link: LinkId,
+        deliver: impl FnOnce(&[u8]),
+    ) -> std::io::Result<bool> {
+        let Some(entry) = self.links.get_mut(&link) else { return Ok(false) };
+        let taken = entry.stream.read(|bytes| {
+            deliver(bytes);
+            bytes.len()
+        })?;
+        if taken == 0 {
             entry.stream.receive(ring, Tag::Link(link, SocketOp::Receive));
         }
+        Ok(taken > 0)
     }
 
     /// Queues bytes for the next flush. Closes the link if too much is unsent.
@@ -129,9 +151,15 @@ impl Links {
     }
 
     /// Handles a completed send, and sends the output that was queued in the meantime.
-    pub fn sent(&mut self, ring: &mut Ring<Tag>, link: LinkId, result: Result<(), Errno>) -> Option<Event> {
+    pub fn sent(
+        &mut self,
+        ring: &mut Ring<Tag>,
+        link: LinkId,
+        result: Result<(), Errno>,
+        out: Outgoing,
+    ) -> Option<Event> {
         let entry = self.links.get_mut(&link)?;
-        entry.stream.sent();
+        entry.stream.sent(out, |buffer| self.sent_buffers.push(buffer));
         if result.is_err() {
             return self.lost(ring, link);
         }
@@ -144,16 +172,14 @@ impl Links {
         while let Some(link) = self.dirty.pop() {
             if let Some(entry) = self.links.get_mut(&link) {
                 entry.dirty = false;
-                if entry.up {
-                    events.extend(self.push(ring, link));
-                }
+                events.extend(self.push(ring, link));
             }
         }
     }
     fn push(&mut self, ring: &mut Ring<Tag>, link: LinkId) -> Option<Event> {
         let entry = self.links.get_mut(&link)?;
-        let (result, out) = entry.stream.flush(ring, Tag::Link(link, SocketOp::Send))?;
-        self.sent_buffers.extend(out.into_buffers());
+        let recycle = |buffer| self.sent_buffers.push(buffer);
+        let result = entry.stream.flush(ring, Tag::Link(link, SocketOp::Send), recycle)?;
         if result.is_err() { self.lost(ring, link) } else { None }
     }
 
@@ -164,25 +190,21 @@ impl Links {
 
     /// Closes a link without producing an event. Returns false if it was already closed.
     pub fn close(&mut self, ring: &mut Ring<Tag>, link: LinkId) -> bool {
-        match self.links.remove(&link) {
-            Some(entry) => {
-                ring.close(entry.stream.fd());
-                true
-            }
-            None => false,
-        }
+        let dialling = self.dialling.remove(&link).map(|(_, task)| task.abort());
+        let established =
+            self.links.remove(&link).map(|entry| entry.stream.close(ring, Tag::Link(link, SocketOp::Send)));
+        dialling.or(established).is_some()
     }
 
-    /// Returns the number of links, including those that are still connecting.
+    /// Returns the number of links, including outgoing ones that are still connecting.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.links.len()
+        self.links.len() + self.dialling.len()
     }
-}
 
-/// Sets socket options. A failure only costs performance, so it is merely logged.
-fn set_socket_options(socket: &OwnedFd) {
-    if let Err(error) = sys::no_delay(socket) {
-        tracing::debug!(%error, "cannot set TCP_NODELAY");
+    /// Returns the number of links that are not encrypted.
+    #[must_use]
+    pub fn unencrypted(&self) -> usize {
+        self.links.values().filter(|entry| !entry.stream.is_encrypted()).count()
     }
 }

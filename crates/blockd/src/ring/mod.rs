@@ -15,7 +15,7 @@ mod op;
 mod setup;
 
 pub use fds::Fd;
-pub use op::{Address, Errno, Outcome, Outgoing};
+pub use op::{Errno, Outcome, Outgoing};
 pub use setup::RingError;
 
 use io_uring::{IoUring, squeue, types};
@@ -224,11 +224,6 @@ impl<T> Ring<T> {
     /// Queues an accept of one connection on a listening socket.
     pub fn accept(&mut self, fd: Fd, tag: T) {
         self.begin(fd, tag, Operation::Accept);
-    }
-
-    /// Queues a connect to `address`.
-    pub fn connect(&mut self, fd: Fd, address: Address, tag: T) {
-        self.begin(fd, tag, Operation::Connect { address: Box::new(address) });
     }
 
     /// Queues a single wait for an eventfd.

@@ -87,7 +87,8 @@ impl Outgoing {
             Piece::Pages { .. } => None,
         })
     }
-    fn slices(&self) -> impl Iterator<Item = &[u8]> {
+    /// Returns the queued bytes in order.
+    pub fn slices(&self) -> impl Iterator<Item = &[u8]> {
         self.pieces.iter().map(|p| match p {
             Piece::Bytes(b) => b.as_slice(),
             Piece::Pages { payload, skip, len } => &payload.bytes()[*skip..skip + len],
@@ -144,58 +145,12 @@ pub(super) enum Operation {
         done: usize,
     },
     Accept,
-    Connect {
-        address: Box<Address>,
-    },
     /// Reads the counter of an eventfd.
     Event {
         value: Vec<u8>,
     },
     /// Polls for the peer of a socket to disconnect.
     HangUp,
-}
-
-/// A socket address in the kernel's representation.
-pub struct Address {
-    storage: libc::sockaddr_storage,
-    len: libc::socklen_t,
-}
-
-impl Address {
-    /// Converts a standard socket address.
-    #[must_use]
-    pub fn of(address: std::net::SocketAddr) -> Address {
-        // SAFETY: `sockaddr_storage` is plain data, and all zeroes is a valid value (`AF_UNSPEC`).
-        let mut storage: libc::sockaddr_storage = unsafe { std::mem::zeroed() };
-        let len = match address {
-            std::net::SocketAddr::V4(a) => {
-                let s = libc::sockaddr_in {
-                    sin_family: libc::sa_family_t::try_from(libc::AF_INET).expect("a small constant"),
-                    sin_port: a.port().to_be(),
-                    sin_addr: libc::in_addr { s_addr: u32::from_ne_bytes(a.ip().octets()) },
-                    sin_zero: [0; 8],
-                };
-                // SAFETY: `sockaddr_storage` is at least as large and as aligned as `sockaddr_in`, and
-                // `storage` is a local with no other references.
-                unsafe { (&raw mut storage).cast::<libc::sockaddr_in>().write(s) };
-                size_of::<libc::sockaddr_in>()
-            }
-            std::net::SocketAddr::V6(a) => {
-                let s = libc::sockaddr_in6 {
-                    sin6_family: libc::sa_family_t::try_from(libc::AF_INET6).expect("a small constant"),
-                    sin6_port: a.port().to_be(),
-                    sin6_flowinfo: a.flowinfo(),
-                    sin6_addr: libc::in6_addr { s6_addr: a.ip().octets() },
-                    sin6_scope_id: a.scope_id(),
-                };
-                // SAFETY: `sockaddr_storage` is at least as large and as aligned as `sockaddr_in6`, and
-                // `storage` is a local with no other references.
-                unsafe { (&raw mut storage).cast::<libc::sockaddr_in6>().write(s) };
-                size_of::<libc::sockaddr_in6>()
-            }
-        };
-        Address { storage, len: libc::socklen_t::try_from(len).expect("a small constant") }
-    }
 }
 
 /// The result of an operation, together with any buffers that return to the caller.
@@ -212,8 +167,6 @@ pub enum Outcome {
     Sent(Result<(), Errno>, Outgoing),
     /// An accept, with the new socket.
     Accepted(Result<OwnedFd, Errno>),
-    /// A connect.
-    Connected(Result<(), Errno>),
     /// An eventfd was signalled.
     Event,
     /// The peer disconnected, or the poll was cancelled.
@@ -314,9 +267,6 @@ impl Operation {
             Operation::Accept => opcode::Accept::new(fd, std::ptr::null_mut(), std::ptr::null_mut())
                 .flags(libc::SOCK_CLOEXEC)
                 .build(),
-            Operation::Connect { address } => {
-                opcode::Connect::new(fd, (&raw const address.storage).cast(), address.len).build()
-            }
             Operation::Event { value } => {
                 opcode::Read::new(fd, value.as_mut_ptr(), len32(value.len())).build()
             }
@@ -363,7 +313,6 @@ impl Operation {
                 // SAFETY: the result of a successful accept is a new descriptor that has no other owner.
                 unsafe { OwnedFd::from_raw_fd(result) }
             }))),
-            Operation::Connect { .. } => Step::Finished(Outcome::Connected(transferred.map(drop))),
             Operation::Event { .. } => Step::Finished(Outcome::Event),
             Operation::HangUp => Step::Finished(Outcome::HungUp),
         }

@@ -161,26 +161,14 @@ fn send_to_a_closed_peer_fails_without_sigpipe() {
 }
 
 #[test]
-fn echo_over_tcp_with_accept_and_connect_on_the_same_ring() {
+fn echo_over_tcp_with_both_ends_on_the_same_ring() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let mut ring = new_ring();
     let l = ring.add(listener.into());
     ring.accept(l, 1);
-    // SAFETY: the call takes no pointers, and its result is checked before use.
-    let s = unsafe { libc::socket(libc::AF_INET, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0) };
-    assert!(s >= 0);
-    // SAFETY: the descriptor was just created and has no other owner.
-    let client = ring.add(unsafe { OwnedFd::from_raw_fd(s) });
-    ring.connect(client, Address::of(address), 2);
-    let (mut accepted, mut connected) = (None, false);
-    while accepted.is_none() || !connected {
-        match next(&mut ring).outcome {
-            Outcome::Accepted(fd) => accepted = Some(fd.unwrap()),
-            Outcome::Connected(c) => connected = c.is_ok(),
-            _ => panic!("nothing else is in flight"),
-        }
-    }
+    let client = ring.add(std::net::TcpStream::connect(address).unwrap().into());
+    let Outcome::Accepted(accepted) = next(&mut ring).outcome else { panic!("nothing else is in flight") };
     let server = ring.add(accepted.unwrap());
     let mut out = Outgoing::default();
     out.push(b"hello".to_vec());

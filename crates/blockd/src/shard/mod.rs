@@ -17,15 +17,17 @@ mod notice;
 use crate::clients::Clients;
 use crate::control::{Status, ToControl, ToShard};
 use crate::export::{ConnId, Exports, Limits};
-use crate::net::{Links, SocketOp};
+use crate::net::{Handshaker, Links, SocketOp};
 use crate::ring::{Completion, Errno, Fd, Outcome, Ring};
 use crate::sys;
 use drives::Drives;
 use machine::StateMachine;
 use mailbox::Mailbox;
 use node::{Effect, Event, LinkId};
-use proto::{DriveId, Span, Time};
-use std::collections::VecDeque;
+use proto::access::AccessList;
+use proto::control::WatchUpdate;
+use proto::{DriveId, NodeId, Span, Time};
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::OwnedFd;
 use store::event::DeviceSettings;
@@ -62,21 +64,9 @@ pub enum Tag {
     Mail,
 }
 
-/// The kind of connection that a listener accepts.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ConnectionKind {
-    /// Another node.
-    Peer,
-    /// An NBD client.
-    Guest {
-        /// True for TCP, false for a Unix socket.
-        tcp: bool,
-    },
-}
-
+/// A Unix socket on which NBD clients connect.
 struct Listener {
     fd: Fd,
-    kind: ConnectionKind,
     /// When to retry, if the last accept failed.
     retry_at: Option<Time>,
 }
@@ -94,6 +84,7 @@ pub enum StopOutcome {
 pub struct Shard<C> {
     machine: C,
     ring: Ring<Tag>,
+    handshaker: Handshaker,
     links: Links,
     exports: Exports,
     drives: Drives,
@@ -123,6 +114,7 @@ impl<C: StateMachine> Shard<C> {
         machine: C,
         mut ring: Ring<Tag>,
         (mailbox, wake): (Mailbox<ToShard>, OwnedFd),
+        handshaker: Handshaker,
         control: impl Fn(ToControl) + 'static,
     ) -> Shard<C> {
         let mail = ring.add(wake);
@@ -130,6 +122,7 @@ impl<C: StateMachine> Shard<C> {
         Shard {
             machine,
             ring,
+            handshaker,
             links: Links::default(),
             exports: Exports::default(),
             drives: Drives::default(),
@@ -162,11 +155,20 @@ impl<C: StateMachine> Shard<C> {
         self.exports.records = records;
     }
 
-    /// Starts accepting connections on a listening socket.
-    pub fn listen(&mut self, socket: OwnedFd, kind: ConnectionKind) {
+    /// Sets the cluster's nodes and the ids of their keys, until metad sends its list.
+    pub fn set_members(&mut self, nodes: BTreeMap<NodeId, u128>) {
+        self.links.set_members(
+            &mut self.ring,
+            &AccessList { nodes, ..AccessList::default() },
+            &mut self.pending,
+        );
+    }
+
+    /// Starts accepting NBD clients on a listening Unix socket.
+    pub fn listen(&mut self, socket: OwnedFd) {
         let fd = self.ring.add(socket);
         self.ring.accept(fd, Tag::Accept(self.listeners.len()));
-        self.listeners.push(Listener { fd, kind, retry_at: None });
+        self.listeners.push(Listener { fd, retry_at: None });
     }
 
     /// Returns the drives that have failed and have not been mounted since.
@@ -304,27 +306,30 @@ impl<C: StateMachine> Shard<C> {
 
     fn link_completed(&mut self, now: Time, link: LinkId, outcome: Outcome) {
         let event = match outcome {
-            Outcome::Connected(result) => self.links.connected(&mut self.ring, link, result),
             Outcome::Received(Ok(n), buf) if n > 0 => {
-                if self.links.received(link, n) {
-                    self.machine.received(now, link, &buf[..n]);
-                    self.drain(now);
-                    self.links.receive_next(&mut self.ring, link, buf);
-                }
-                None
+                self.links.received(link, buf, n);
+                self.read_link(now, link).err().and_then(|error| {
+                    if error.kind() != io::ErrorKind::UnexpectedEof {
+                        tracing::warn!(link = link.0, %error, "closing a peer connection: TLS has failed");
+                    }
+                    self.links.lost(&mut self.ring, link)
+                })
             }
             Outcome::Received(..) => self.links.lost(&mut self.ring, link),
-            Outcome::Sent(result, out) => {
-                for buffer in out.into_buffers() {
-                    self.machine.recycle(buffer);
-                }
-                self.links.sent(&mut self.ring, link, result)
-            }
+            Outcome::Sent(result, out) => self.links.sent(&mut self.ring, link, result, out),
             _ => unreachable!("no other operation has a link's tag"),
         };
         if let Some(event) = event {
             self.deliver(now, event);
         }
+    }
+
+    /// Delivers all input that a link has received.
+    fn read_link(&mut self, now: Time, link: LinkId) -> io::Result<()> {
+        while self.links.read(&mut self.ring, link, |bytes| self.machine.received(now, link, bytes))? {
+            self.drain(now);
+        }
+        Ok(())
     }
 
     fn guest_completed(&mut self, now: Time, id: ConnId, outcome: Outcome) {
@@ -351,22 +356,8 @@ impl<C: StateMachine> Shard<C> {
             }
             Ok(socket) => {
                 self.ring.accept(listener.fd, Tag::Accept(index));
-                match listener.kind {
-                    ConnectionKind::Peer => {
-                        let event = self.links.accept(&mut self.ring, socket);
-                        self.deliver(now, event);
-                    }
-                    ConnectionKind::Guest { tcp } => {
-                        if tcp
-                            && let Err(error) =
-                                sys::no_delay(&socket).and_then(|()| sys::enable_keepalive(&socket))
-                        {
-                            tracing::debug!(%error, "cannot set the options of an NBD TCP socket");
-                        }
-                        self.exports.accept(&mut self.ring, socket, tcp);
-                        self.deliver_pending(now);
-                    }
-                }
+                self.exports.accept_local(&mut self.ring, socket);
+                self.deliver_pending(now);
             }
         }
     }
@@ -375,6 +366,12 @@ impl<C: StateMachine> Shard<C> {
         match message {
             ToShard::Meta { token, response } => self.deliver(now, Event::Meta { token, response }),
             ToShard::NodeName(name) => self.exports.node = name,
+            ToShard::Watch(WatchUpdate::Access(list)) => {
+                self.links.set_members(&mut self.ring, &list, &mut self.pending);
+                self.exports.set_access(&mut self.ring, list.users);
+                self.handshaker.admit_clients();
+                self.deliver_pending(now);
+            }
             ToShard::Watch(update) => self.deliver(now, Event::Watch(update)),
             ToShard::Volumes { query, response } => {
                 self.exports.volumes_resolved(query, response);
@@ -384,15 +381,15 @@ impl<C: StateMachine> Shard<C> {
                 self.exports.change_bases_resolved(connection, &export, response);
                 self.deliver_pending(now);
             }
-            ToShard::Resolved { link, address } => {
-                let event = match address {
-                    Some(a) => self.links.dial(&mut self.ring, link, a),
-                    None => Some(Event::LinkClosed { link }),
-                };
-                if let Some(event) = event {
-                    self.deliver(now, event);
-                }
+            ToShard::Accepted { peer, socket } => {
+                self.pending.extend(self.links.accept(&mut self.ring, peer, socket));
+                self.deliver_pending(now);
             }
+            ToShard::Dialled { link, socket } => {
+                self.pending.extend(self.links.dialled(&mut self.ring, link, socket));
+                self.deliver_pending(now);
+            }
+            ToShard::NbdClient(client) => self.exports.accept_remote(&mut self.ring, client),
             ToShard::ClientsSaved(result) => {
                 self.exports.records_saved(&result);
                 self.deliver_pending(now);
@@ -419,6 +416,7 @@ impl<C: StateMachine> Shard<C> {
             self.ring.close_listener(listener.fd);
         }
         self.listeners.clear();
+        self.handshaker.stop_listening();
         self.exports.drain();
         self.deliver(now, Event::Shutdown);
     }
@@ -435,7 +433,7 @@ impl<C: StateMachine> Shard<C> {
                         self.pending.push_back(event);
                     }
                 }
-                Effect::Dial { link, address, .. } => self.dial(link, address),
+                Effect::Dial { link, to, address } => self.links.dial(&self.handshaker, link, to, address),
                 Effect::CloseLink { link } => {
                     self.links.close(&mut self.ring, link);
                 }
@@ -464,18 +462,6 @@ impl<C: StateMachine> Shard<C> {
         }
     }
 
-    /// Connects to a peer. Host names go to the control thread first, because resolving them blocks.
-    fn dial(&mut self, link: LinkId, address: String) {
-        match address.parse() {
-            Ok(address) => {
-                if let Some(event) = self.links.dial(&mut self.ring, link, address) {
-                    self.pending.push_back(event);
-                }
-            }
-            Err(_) => (self.control)(ToControl::Resolve { link, address }),
-        }
-    }
-
     /// Builds the snapshot for the admin API and the metrics.
     fn status(&self) -> Status {
         Status {
@@ -488,6 +474,8 @@ impl<C: StateMachine> Shard<C> {
             in_flight: self.exports.in_flight(),
             requests: self.exports.requests,
             links: self.links.count(),
+            unencrypted_links: self.links.unencrypted(),
+            failed_handshakes: self.handshaker.failures() + self.links.refused,
             link_bytes_in: self.links.bytes_in,
             link_bytes_out: self.links.bytes_out,
             iterations: self.iterations,

@@ -10,6 +10,7 @@ use blockd::control::metad_client::MetadClient;
 use blockd::control::mount::add;
 use blockd::control::search::Search;
 use blockd::device::{self, Access};
+use blockd::net::Handshaker;
 use blockd::ring::Ring;
 use blockd::shard::mailbox::Mailbox;
 use blockd::shard::{Shard, StopOutcome};
@@ -32,19 +33,24 @@ struct TestShard {
 
 fn start(mount_results: Vec<DriveState>) -> TestShard {
     let (sender_tx, sender_rx) = mpsc::channel();
+    let tls = pki::Tls::new(crate::tls::node_credential(5)).unwrap();
+    let shard_tls = tls.clone();
     let thread = std::thread::spawn(move || {
         let (mailbox, wake) = Mailbox::new().unwrap();
         sender_tx.send(mailbox.sender()).unwrap();
         let mut fake = FakeNode::new(mpsc::channel().0, mpsc::channel().0);
         fake.mount_results = mount_results.into();
-        let mut shard = Shard::new(fake, Ring::new().unwrap(), (mailbox, wake), |_| {});
+        let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let handshaker = Handshaker::start(shard_tls, true, port, None, mailbox.sender()).unwrap();
+        let mut shard = Shard::new(fake, Ring::new().unwrap(), (mailbox, wake), handshaker, |_| {});
         shard.run().unwrap()
     });
     let request =
         RegisterRequest { node: 5, cluster: CLUSTER.to_be_bytes().into(), ..RegisterRequest::default() };
     let dir = tempfile::tempdir().unwrap();
     let state = Arc::new(StateDir::open(&dir.path().join("state")).unwrap());
-    let member = Member::new(MetadClient::new(Vec::new(), None), request, state, sender_rx.recv().unwrap());
+    let metad = MetadClient::new(Vec::new(), None, tls);
+    let member = Member::new(metad, request, state, sender_rx.recv().unwrap());
     TestShard { dir, member: Arc::new(member), thread }
 }
 

@@ -4,3 +4,4 @@ mod common;
 mod daemon;
 mod drives;
 mod shard;
+mod tls;

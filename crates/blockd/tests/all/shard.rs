@@ -3,20 +3,21 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
 use crate::common;
+use crate::tls::node_credential;
 
 use blockd::control::Status;
 use blockd::control::{ToControl, ToShard, VolumeQuery};
 use blockd::export::Limits;
 use blockd::export::latency::Kind;
-use blockd::net::listener;
+use blockd::net::{Handshaker, listener};
 use blockd::ring::Ring;
 use blockd::shard::mailbox::{Mailbox, Sender};
-use blockd::shard::{ConnectionKind, Shard, StopOutcome};
+use blockd::shard::{Shard, StopOutcome};
 use common::{FakeNode, Guest, SIZE};
 use nbd::client::{Command, Event as ClientEvent, Goal, Outcome};
-use proto::control::{MetaResponse, NodeSummary, SnapshotInfo, VolumeSummary, WatchUpdate};
+use proto::control::{MetaResponse, SnapshotInfo, VolumeSummary, WatchUpdate};
 use proto::limits::EXPORT_CREDIT_REQUESTS;
-use proto::{BranchId, Epoch, Geometry, NodeId, Span, VolumeId};
+use proto::{BranchId, Epoch, Geometry, Span, VolumeId};
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
@@ -26,14 +27,15 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-struct TestShard {
+pub struct TestShard {
     _dir: tempfile::TempDir,
-    socket: PathBuf,
-    data: SocketAddr,
-    mail: Sender<ToShard>,
+    pub socket: PathBuf,
+    pub data: SocketAddr,
+    pub nbd: SocketAddr,
+    pub mail: Sender<ToShard>,
     thread: JoinHandle<StopOutcome>,
-    events: mpsc::Receiver<&'static str>,
-    echoed: mpsc::Receiver<usize>,
+    pub events: mpsc::Receiver<&'static str>,
+    pub echoed: mpsc::Receiver<usize>,
     /// While set, the client records cannot be saved.
     state_dir_full: Arc<AtomicBool>,
 }
@@ -43,6 +45,12 @@ fn start() -> TestShard {
 }
 
 fn start_with(limits: Limits) -> TestShard {
+    start_node(node_credential(5), true, limits)
+}
+
+pub fn start_node(credential: pki::Credential, encrypt: bool, limits: Limits) -> TestShard {
+    let bind = || listener::tcp("127.0.0.1:0".parse().unwrap(), None).unwrap();
+    let ((data_port, data), (nbd_port, nbd)) = (bind(), bind());
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("nbd.sock");
     let (path, (ready, started)) = (socket.clone(), mpsc::channel());
@@ -66,16 +74,16 @@ fn start_with(limits: Limits) -> TestShard {
             }
             _ => {}
         };
-        let mut shard = Shard::new(fake, Ring::new().unwrap(), (mailbox, wake), control);
+        let tls = pki::Tls::new(credential).unwrap();
+        let handshaker = Handshaker::start(tls, encrypt, data_port, Some(nbd_port), mail.clone()).unwrap();
+        let mut shard = Shard::new(fake, Ring::new().unwrap(), (mailbox, wake), handshaker, control);
         shard.configure_exports("n5", limits);
-        shard.listen(listener::unix(&path, 0o660).unwrap().into(), ConnectionKind::Guest { tcp: false });
-        let (listener, data) = listener::tcp("127.0.0.1:0".parse().unwrap(), None).unwrap();
-        shard.listen(listener.into(), ConnectionKind::Peer);
-        ready.send((mail, data)).unwrap();
+        shard.listen(listener::unix(&path, 0o660).unwrap().into());
+        ready.send(mail).unwrap();
         shard.run().unwrap()
     });
-    let (mail, data) = started.recv().unwrap();
-    TestShard { _dir: dir, socket, data, mail, thread, events, echoed, state_dir_full }
+    let mail = started.recv().unwrap();
+    TestShard { _dir: dir, socket, data, nbd, mail, thread, events, echoed, state_dir_full }
 }
 
 fn volumes(query: &VolumeQuery) -> MetaResponse {
@@ -101,17 +109,17 @@ fn volumes(query: &VolumeQuery) -> MetaResponse {
 }
 
 impl TestShard {
-    fn stop(self) {
+    pub fn stop(self) {
         self.mail.send(ToShard::Stop);
         assert_eq!(self.thread.join().unwrap(), StopOutcome::Clean);
     }
-    fn status(&self) -> Status {
+    pub fn status(&self) -> Status {
         let (tx, rx) = mpsc::channel();
         self.mail.send(ToShard::Status(Box::new(move |status| tx.send(status).unwrap())));
         rx.recv_timeout(Duration::from_secs(5)).unwrap()
     }
     /// Polls the status until `condition` holds.
-    fn wait_until(&self, condition: impl Fn(&Status) -> bool) -> Status {
+    pub fn wait_until(&self, condition: impl Fn(&Status) -> bool) -> Status {
         let deadline = Instant::now() + Duration::from_secs(5);
         loop {
             let status = self.status();
@@ -122,7 +130,7 @@ impl TestShard {
             std::thread::sleep(Duration::from_millis(5));
         }
     }
-    fn next_event(&self) -> &'static str {
+    pub fn next_event(&self) -> &'static str {
         self.events.recv_timeout(Duration::from_secs(5)).expect("the fake node reports an event")
     }
 }
@@ -314,25 +322,6 @@ fn client_is_admitted_only_once_its_record_is_durable() {
 }
 
 #[test]
-fn links_carry_megabytes_both_ways_and_a_lost_one_is_reported() {
-    let (a, b) = (start(), start());
-    let peer = |address: String| NodeSummary { node: NodeId(5), name: "n5".into(), address, up: true };
-    a.mail.send(ToShard::Watch(WatchUpdate::Nodes(vec![peer(b.data.to_string())])));
-    assert_eq!(b.next_event(), "accepted");
-    let mut echoed = 0;
-    while echoed < 8 << 20 {
-        echoed += a.echoed.recv_timeout(Duration::from_secs(5)).expect("the peer echoes the data");
-    }
-    assert_eq!(echoed, 8 << 20);
-    b.stop();
-    assert_eq!(a.next_event(), "link closed");
-    // Nothing listens at this address.
-    a.mail.send(ToShard::Watch(WatchUpdate::Nodes(vec![peer("127.0.0.1:1".into())])));
-    assert_eq!(a.next_event(), "link closed");
-    a.stop();
-}
-
-#[test]
 fn idle_shard_with_clients_does_not_wake_up() {
     let shard = start();
     let _guests: Vec<Guest> = (0..10).map(|_| Guest::open(&shard.socket)).collect();
@@ -370,6 +359,15 @@ fn connection_limit_rejects_only_new_clients() {
     drop(b);
     shard.wait_until(|status| status.clients == 1);
     Guest::open(&shard.socket).write(4096, &[2; 4096]);
+    shard.stop();
+}
+
+#[test]
+fn idle_connection_makes_way_for_a_guest() {
+    let shard = start_with(Limits { connections: 1, ..Limits::default() });
+    let idle = UnixStream::connect(&shard.socket).unwrap();
+    Guest::open(&shard.socket).write(0, &[1; 4096]);
+    assert!(is_closed(&idle));
     shard.stop();
 }
 
@@ -440,8 +438,10 @@ fn descriptors_are_reserved_for_peers() {
         "every descriptor is in the reserved range"
     );
     // Peers are still accepted.
-    let _peer = std::net::TcpStream::connect(shard.data).unwrap();
+    let peer = start_node(node_credential(6), true, Limits::default());
+    crate::tls::link(&peer, &shard, shard.data);
     assert_eq!(shard.next_event(), "accepted");
+    peer.stop();
     assert_eq!(shard.status().rejected, 1);
     shard.stop();
 }

@@ -363,6 +363,8 @@ pub struct VolumeView {
     pub policies: Vec<String>,
     /// The snapshot quota, if one is set.
     pub quota: Option<Quota>,
+    /// The users that may open the volume over TCP, each with whether it may only read.
+    pub grants: Vec<(String, bool)>,
     /// The number of known bad blocks on all drives.
     pub bad_blocks: u64,
 }

@@ -1,6 +1,6 @@
 //! Pushes state changes to nodes over their watch streams.
 //!
-//! Updates cover the node table, drives that are down, settings, session assignments, fenced sessions,
+//! Updates cover who may connect, the node table, drives that are down, settings, session assignments, fenced sessions,
 //! changes to a session's branch, replicas to erase, and retention lists. They are derived from the state's
 //! change log. A node that opens its stream first receives the full state.
 //!
@@ -10,6 +10,7 @@
 use crate::leader::service::Service;
 use crate::state::MetaState;
 use crate::state::changelog::Change;
+use proto::access::AccessList;
 use proto::control::{NodeSummary, WatchUpdate};
 use proto::{
     BranchId, ChunkIndex, DriveId, Epoch, Generation, LogIndex, NodeId, ProcessNumber, RetentionList, Span,
@@ -42,6 +43,8 @@ pub(crate) struct Watch {
     seen: LogIndex,
     /// The node table as last sent.
     nodes: Vec<NodeSummary>,
+    /// The access list as last sent.
+    access: AccessList,
     /// The drives that are down, as last sent.
     down: Vec<DriveId>,
     /// The drives that have replicas to erase.
@@ -123,6 +126,7 @@ impl Watch {
         self.seen = state.applied();
         self.nodes = summaries(state);
         self.down = state.drives_down();
+        self.access = state.access_list();
         self.deletes = state.garbage_drives().into_iter().map(|d| (d, DeleteSchedule::default())).collect();
         self.lists = ListSchedule::default();
         for (drive, branch, _) in state.pending_retention_lists() {
@@ -138,6 +142,7 @@ impl Watch {
 impl Service {
     pub(crate) fn maintain_watch(&mut self, state: &MetaState) {
         if self.watch.seen < state.applied() {
+            self.send_access(state);
             match gather(state, self.watch.seen) {
                 Some(changed) => self.send_changes(state, &changed),
                 None => self.watch.reset(state),
@@ -276,6 +281,18 @@ impl Service {
         }
     }
 
+    /// Sends the access list if it has changed. It is compared, and not derived from the change log, because many
+    /// operations affect it and none may be missed.
+    fn send_access(&mut self, state: &MetaState) {
+        let access = state.access_list();
+        if access != self.watch.access {
+            for node in self.watch.watchers.keys().copied().collect::<Vec<_>>() {
+                self.notify(node, WatchUpdate::Access(access.clone()));
+            }
+            self.watch.access = access;
+        }
+    }
+
     fn send_nodes(&mut self, state: &MetaState) {
         let watchers: Vec<NodeId> = self.watch.watchers.keys().copied().collect();
         let (nodes, down) = (summaries(state), state.drives_down());
@@ -294,6 +311,8 @@ impl Service {
     }
 
     fn send_full_state(&mut self, state: &MetaState, node: NodeId) {
+        // The node must accept its peers before it dials them.
+        self.notify(node, WatchUpdate::Access(state.access_list()));
         self.notify(node, WatchUpdate::Nodes(summaries(state)));
         self.notify(node, WatchUpdate::Down(state.drives_down()));
         self.send_level(state, node);

@@ -616,6 +616,16 @@ impl ClusterService for ClusterRpc {
         self.perform(&id, policies::attach(args)).await
     }
 
+    async fn grant_volume(&self, request: Request<v1::GrantVolumeRequest>) -> RpcResult<Done> {
+        let v1::GrantVolumeRequest { name: volume, user, read_only, request_id } = request.into_inner();
+        self.perform(&request_id, AdminRequest::Access(AccessOp::Grant { volume, user, read_only })).await
+    }
+
+    async fn revoke_volume(&self, request: Request<v1::RevokeVolumeRequest>) -> RpcResult<Done> {
+        let v1::RevokeVolumeRequest { name: volume, user, request_id } = request.into_inner();
+        self.perform(&request_id, AdminRequest::Access(AccessOp::Revoke { volume, user })).await
+    }
+
     async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
         let id = args.request_id.clone();

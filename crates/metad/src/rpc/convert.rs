@@ -250,6 +250,7 @@ pub fn volume(view: VolumeView) -> v1::Volume {
         snapshots: view.snapshots,
         parent: view.parent.unwrap_or_default(),
         policies: view.policies,
+        grants: view.grants.into_iter().map(|(user, read_only)| v1::Grant { user, read_only }).collect(),
         snapshot_quota: view.quota.map(|q| q.max),
         quota_manual_only: view.quota.is_some_and(|q| q.manual_only),
         bad_blocks: view.bad_blocks,

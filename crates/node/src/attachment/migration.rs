@@ -82,13 +82,13 @@ impl Attachments {
 
     /// Opens a volume whose session is on another node, as metad has permitted.
     pub(super) fn start_remote(&mut self, cx: &mut Context, id: AttachmentId, session: RemoteSession) {
-        let RemoteSession { branch, name, geometry, node, epoch } = session;
+        let RemoteSession { volume, branch, name, geometry, node, epoch } = session;
         if !self.join_remote(cx, id, node, epoch)
             && let Some(attachment) = self.all.get_mut(&id)
         {
             attachment.last_session = Some((branch, epoch));
             let point = ResumePoint::Volume { branch, epoch };
-            let info = ExportInfo { name, branch, geometry, read_only: false, point };
+            let info = ExportInfo { volume, name, branch, geometry, read_only: false, point };
             attachment.become_remote(cx, Remote::new(node, info));
         }
     }
@@ -124,9 +124,10 @@ impl Attachments {
     }
 
     /// Passes a reply to the remote attachment that is waiting for it, if any.
-    pub fn on_remote_reply(&mut self, cx: &mut Context, frame: &ReplyFrame) {
+    pub fn on_remote_reply(&mut self, cx: &mut Context, node: NodeId, frame: &ReplyFrame) {
         for attachment in self.all.values_mut() {
             if let Phase::Remote(remote) = &mut attachment.phase
+                && remote.holder() == node
                 && let Some(departure) = remote.on_reply(cx, &mut attachment.requests, frame)
             {
                 attachment.leave_remote(cx, departure);

@@ -17,7 +17,7 @@ use proto::control::{
 };
 use proto::handshake::Negotiated;
 use proto::message::{Reply, ReplyFrame};
-use proto::{BranchId, Epoch, ExportId, Geometry, Level, NodeId, RequestId, Time};
+use proto::{BranchId, Epoch, ExportId, Geometry, Level, NodeId, RequestId, Time, VolumeId};
 use std::collections::{BTreeMap, VecDeque};
 use store::Source;
 use volume::event::WaitReason;
@@ -28,6 +28,7 @@ pub(super) struct LocalSession {
     pub session: Session,
     pub attachment: AttachmentId,
     pub instance: Instance,
+    pub volume: VolumeId,
     pub branch: BranchId,
     pub epoch: Epoch,
     pub name: String,
@@ -56,7 +57,14 @@ impl LocalSession {
 
     pub fn export_info(&self) -> ExportInfo {
         let (branch, point) = (self.branch, ResumePoint::Volume { branch: self.branch, epoch: self.epoch });
-        ExportInfo { name: self.name.clone(), branch, geometry: self.geometry, read_only: false, point }
+        ExportInfo {
+            volume: self.volume,
+            name: self.name.clone(),
+            branch,
+            geometry: self.geometry,
+            read_only: false,
+            point,
+        }
     }
 
     /// Gives the session a new connection to its own node, from which it learns the current local drives.
@@ -87,6 +95,7 @@ pub(super) struct LocalReader {
     pub reader: SnapshotReader,
     pub attachment: AttachmentId,
     pub instance: Instance,
+    pub volume: VolumeId,
     /// The name in the form `volume@snapshot`.
     pub name: String,
     /// Identifies the view that the name denoted when the reader was started.
@@ -103,7 +112,14 @@ impl LocalReader {
 
     pub fn export_info(&self) -> ExportInfo {
         let (branch, geometry) = (self.reader.branch(), self.reader.geometry());
-        ExportInfo { name: self.name.clone(), branch, geometry, read_only: true, point: self.point }
+        ExportInfo {
+            volume: self.volume,
+            name: self.name.clone(),
+            branch,
+            geometry,
+            read_only: true,
+            point: self.point,
+        }
     }
 }
 
@@ -252,6 +268,7 @@ impl Attachments {
         let mut local = LocalSession {
             attachment: id,
             instance,
+            volume: attached.volume,
             branch,
             epoch,
             name: attached.name.clone(),
@@ -332,6 +349,7 @@ impl Attachments {
             attachment: id,
             instance,
             point,
+            volume: info.volume,
             name: format!("{volume}@{snapshot}"),
             source: cx.endpoints.open(Endpoint::Attachment(id, instance)),
             reader: SnapshotReader::new(volume, snapshot, info, cx.params.cluster, cx.params.node, cx.now),
@@ -507,7 +525,7 @@ impl Attachments {
                 }
                 local.send(outbox, volume::Event::Reply { node, frame });
             }
-            Some(Phase::Snapshot(snapshot)) => snapshot.send(outbox, ReaderEvent::Reply { frame }),
+            Some(Phase::Snapshot(snapshot)) => snapshot.send(outbox, ReaderEvent::Reply { node, frame }),
             _ => {}
         }
     }

@@ -61,6 +61,8 @@ impl Node {
         match update {
             WatchUpdate::Nodes(nodes) => self.links.set_nodes(now, &nodes),
             WatchUpdate::FeatureLevel(level) => self.links.set_level(level),
+            // The I/O layer, which knows the certificates, enforces this.
+            WatchUpdate::Access(_) => {}
 
             WatchUpdate::Assigned(branches) => attachments.set_assignments(now, &branches),
             WatchUpdate::SessionCreated(attached) => {

@@ -108,7 +108,7 @@ impl Node {
                     drive.send(&mut self.outbox, store::Event::Io { io, result });
                 }
             }
-            Event::Accepted { link } => self.links.on_accepted(now, link),
+            Event::Accepted { link, peer } => self.links.on_accepted(now, link, peer),
             Event::Dialled { link } => self.links.on_dialled(now, link, &mut self.outbox.effects),
             Event::LinkClosed { link } => {
                 let closed = self.links.on_closed(now, link);

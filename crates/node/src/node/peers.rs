@@ -131,10 +131,16 @@ impl Node {
             // Replies that name a drive come from a store, which also uses tokens of its own.
             _ if frame.token >= token::NODE_BASE => {
                 if frame.drive == DriveId(0) {
-                    self.with_attachments(now, |attachments, cx| attachments.on_remote_reply(cx, &frame));
+                    self.with_attachments(now, |attachments, cx| {
+                        attachments.on_remote_reply(cx, node, &frame)
+                    });
                 }
             }
-            reply if frame.token >= token::RESYNC_BASE => self.resyncs.on_reply(now, frame.token, reply),
+            reply if frame.token >= token::RESYNC_BASE => {
+                if self.resyncs.is_source(node, frame.token) {
+                    self.resyncs.on_reply(now, frame.token, reply);
+                }
+            }
             // These concern a whole drive, and therefore every session.
             Reply::FlushBegun { .. } | Reply::FlushDone { .. } | Reply::DriveState { .. } => {
                 if let Reply::DriveState { drive, failed, in_doubt } = &frame.reply {

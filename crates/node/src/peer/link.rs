@@ -28,8 +28,8 @@ use store::Source;
 pub(super) enum Role {
     /// This node dialled. It sends requests and receives replies.
     Dialler { to: NodeId, connection: ConnectionNumber },
-    /// The peer dialled. This node receives requests and sends replies.
-    Acceptor,
+    /// The peer dialled, and has authenticated itself as `from`. This node receives requests and sends replies.
+    Acceptor { from: NodeId },
 }
 
 /// The progress of the handshake.
@@ -101,7 +101,11 @@ impl Link {
 
     /// Returns when the link will have sent nothing for `idle`. Only established outgoing links send pings.
     pub fn ping_at(&self, idle: Span) -> Time {
-        if self.is_up() && self.role != Role::Acceptor { self.last_sent + idle } else { Time::NEVER }
+        if self.is_up() && matches!(self.role, Role::Dialler { .. }) {
+            self.last_sent + idle
+        } else {
+            Time::NEVER
+        }
     }
     /// Returns the node that was dialled or, on an incoming link, the sender of a valid `Hello`.
     pub fn peer(&self) -> Option<NodeId> {
@@ -277,7 +281,7 @@ mod tests {
     #[test]
     fn acks_overtake_read_data_that_waits_for_the_window() {
         let (now, share) = (Time::ZERO, 1 << 20);
-        let mut link = Link::new(LinkId(1), Role::Acceptor, Phase::AwaitingHello, now);
+        let mut link = Link::new(LinkId(1), Role::Acceptor { from: NodeId(2) }, Phase::AwaitingHello, now);
         let (checksums, payload) = (vec![Checksum::default(); 256], PageBuf::zeroed(256).freeze());
         let data = ReplyFrame { reply: Reply::ReadDone { runs: vec![], checksums, payload }, ..ack(5, 0) };
         for frame in [data.clone(), data.clone(), data, ack(5, 1)] {
@@ -290,7 +294,8 @@ mod tests {
 
     #[test]
     fn consecutive_acks_share_a_frame_and_are_not_reordered() {
-        let mut link = Link::new(LinkId(1), Role::Acceptor, Phase::AwaitingHello, Time::ZERO);
+        let mut link =
+            Link::new(LinkId(1), Role::Acceptor { from: NodeId(2) }, Phase::AwaitingHello, Time::ZERO);
         let begun = Reply::FlushBegun { drive: DriveId(5), flush: 1 };
         let begun = ReplyFrame { token: 0, branch: BranchId(0), drive: DriveId(5), reply: begun };
         for frame in [ack(5, 1), ack(5, 2), begun, ack(5, 3), ack(6, 4)] {

@@ -183,7 +183,7 @@ impl Links {
         };
         let failed = |node, refusal, notify_peer| Incoming::Refused { node, refusal, notify_peer, was_up };
         Some(match (message, link.role) {
-            (Message::Request(frame), Role::Acceptor) if was_up => {
+            (Message::Request(frame), Role::Acceptor { .. }) if was_up => {
                 let (source, peer) = link.source.zip(node).expect("an admitted link has a source and a peer");
                 match frame.request {
                     Request::Read { .. } if link.reads.is_flooded() => failed(node, Refusal::Invalid, true),
@@ -204,18 +204,19 @@ impl Links {
                 let delay = self.update(id, |link, share| link.on_receipt(now, share)).flatten();
                 match role {
                     Role::Dialler { to, .. } => Incoming::Receipt { peer: to, delay },
-                    Role::Acceptor => Incoming::Handled,
+                    Role::Acceptor { .. } => Incoming::Handled,
                 }
             }
             (Message::Reply(frame), Role::Dialler { to, .. }) if was_up => {
                 Incoming::Reply { peer: to, frame }
             }
-            (Message::Hello(hello), Role::Acceptor) if awaits_hello => {
+            (Message::Hello(hello), Role::Acceptor { from }) if awaits_hello => {
                 let result = match self.me.accept(&hello) {
+                    Ok(_) if hello.from != from => Err(Refusal::WrongIdentity),
                     Ok(_) if stopping => Err(Refusal::ShuttingDown),
                     result => result.and_then(|agreed| self.on_hello(now, id, agreed)),
                 };
-                result.map_or_else(|refusal| failed(Some(hello.from), refusal, true), |()| Incoming::Hello)
+                result.map_or_else(|refusal| failed(Some(from), refusal, true), |()| Incoming::Hello)
             }
             (Message::Hello(hello), Role::Dialler { to, connection }) if awaits_hello => {
                 match self.me.finish(to, connection, &hello) {
@@ -359,7 +360,7 @@ impl Links {
             (Phase::Up(_), Role::Dialler { .. }) => {
                 link.awaiting_since.map_or(Time::NEVER, |t| t + RESPONSE_TIMEOUT)
             }
-            (Phase::Up(_), Role::Acceptor) => link.last_received + IDLE_TIMEOUT,
+            (Phase::Up(_), Role::Acceptor { .. }) => link.last_received + IDLE_TIMEOUT,
             // The delay is on this side, so wait longer than the dialler, which has its own timeout.
             (Phase::AwaitingDrives(_), _) => link.since + IDLE_TIMEOUT,
             _ => link.since + HANDSHAKE_TIMEOUT,
@@ -399,8 +400,8 @@ impl Links {
         frame::encode_hello(link.output_buffer(), &self.me.initiate(to, connection));
         self.send(id, out);
     }
-    pub fn on_accepted(&mut self, now: Time, id: LinkId) {
-        self.links.insert(id, Link::new(id, Role::Acceptor, Phase::AwaitingHello, now));
+    pub fn on_accepted(&mut self, now: Time, id: LinkId, from: NodeId) {
+        self.links.insert(id, Link::new(id, Role::Acceptor { from }, Phase::AwaitingHello, now));
     }
 
     /// Records a valid `Hello` on an incoming link, which then waits for `admit`. Fails if a `Hello` with the

@@ -309,6 +309,13 @@ impl Resyncs {
         self.request(key, purpose, Request::Manifest { view, after, first_extent, source_process });
     }
 
+    /// Returns whether the outstanding request `token` was sent to `node` as the source of its attempt.
+    pub fn is_source(&self, node: NodeId, token: u64) -> bool {
+        self.tokens.get(&token).is_some_and(|(key, purpose)| {
+            matches!(purpose, Purpose::SourceDigest | Purpose::SourcePage | Purpose::Read(_))
+                && self.attempts.get(key).is_some_and(|resync| resync.attempt.source.node == node)
+        })
+    }
     /// Handles a reply from the source or the local store. `Busy` precedes the real reply and only affects
     /// throttling.
     pub fn on_reply(&mut self, now: Time, token: u64, reply: Reply) {

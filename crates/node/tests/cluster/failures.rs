@@ -189,7 +189,7 @@ fn invalid_input_closes_only_its_own_connection() {
     for (i, bytes) in inputs.into_iter().enumerate() {
         load.run(&mut cluster, Span::millis(30));
         let link = node::LinkId(1 << 63 | 1 << 40 | i as u64);
-        cluster.inject(2, Event::Accepted { link });
+        cluster.inject(2, Event::Accepted { link, peer: NodeId(9) });
         cluster.inject_bytes(2, link, bytes);
         cluster.run(Span::millis(1));
         assert!(

@@ -6,6 +6,7 @@
 //!
 //! Postcard encodes by position, so these types may only grow at their ends, as [`compat`](crate::compat) describes.
 
+pub mod access;
 pub mod health;
 pub mod inventory;
 pub mod space;
@@ -703,6 +704,8 @@ pub enum MetaRefusal {
 /// The session on another node to which a remote attachment forwards its reads during a live migration.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RemoteSession {
+    /// The session's volume.
+    pub volume: VolumeId,
     /// The session's branch.
     pub branch: BranchId,
     /// The volume's name.
@@ -910,4 +913,6 @@ pub enum WatchUpdate {
     },
     /// The cluster's feature level. From now on the node may use that level's formats.
     FeatureLevel(FeatureLevel),
+    /// The nodes and users whose connections the node accepts. It replaces the previous list.
+    Access(access::AccessList),
 }

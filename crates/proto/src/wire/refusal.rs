@@ -73,4 +73,6 @@ refusals! {
     /// The replica has not been compared with its peers since an unclean mount, so a reader should try the
     /// others first.
     Uncompared = 23, "the replica has not been compared since an unclean shutdown";
+    /// Handshake: the sender of the `Hello` is not the node that the connection's certificate names.
+    WrongIdentity = 24, "the peer claims to be another node than its certificate names";
 }

@@ -110,7 +110,11 @@ impl World {
         // The dialer must learn that it is connected before any data reaches it.
         self.net.not_before(conn, 0, self.now + after);
         self.schedule_event(after, host, run_id, Event::Dialled { link });
-        self.input(to, acceptor.run_id, Input::Event(Event::Accepted { link: accepted }));
+        self.input(
+            to,
+            acceptor.run_id,
+            Input::Event(Event::Accepted { link: accepted, peer: node_of(host) }),
+        );
     }
 
     /// Handles a process that exited after an orderly shutdown.

@@ -51,7 +51,7 @@ pub fn code(e: &Event) -> u64 {
     match e {
         Event::AddDrive(d) => 1 << 32 | u64::from(d.handle),
         Event::Io { io, .. } => 2 << 32 ^ io.0,
-        Event::Accepted { link } => 3 << 32 ^ link.0,
+        Event::Accepted { link, .. } => 3 << 32 ^ link.0,
         Event::Dialled { link } => 4 << 32 ^ link.0,
         Event::LinkClosed { link } => 5 << 32 ^ link.0,
         Event::Meta { token, .. } => 6 << 32 ^ *token,

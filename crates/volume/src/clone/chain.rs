@@ -301,8 +301,11 @@ impl Chain {
         }
     }
 
-    pub fn node_replied(&mut self, now: Time, token: Token, reply: Reply) {
+    pub fn node_replied(&mut self, now: Time, node: NodeId, token: Token, reply: Reply) {
         self.now = self.now.max(now);
+        if self.pending.get(&token).is_some_and(|pending| pending.location.node != node) {
+            return;
+        }
         if matches!(reply, Reply::Queued) {
             self.pending.entry(token).and_modify(|pending| pending.since = now);
             return;

@@ -38,6 +38,8 @@ pub enum ReaderEvent {
     },
     /// The response to a [`ReaderEffect::Send`].
     Reply {
+        /// The sender.
+        node: NodeId,
         /// The message.
         frame: ReplyFrame,
     },
@@ -185,7 +187,9 @@ impl SnapshotReader {
             ReaderEvent::Guest(request) => self.accept(now, request),
             ReaderEvent::Connected { node } => self.chain.connected(now, node),
             ReaderEvent::Disconnected { node } => self.chain.disconnected(now, node),
-            ReaderEvent::Reply { frame } => self.chain.node_replied(now, Token(frame.token), frame.reply),
+            ReaderEvent::Reply { node, frame } => {
+                self.chain.node_replied(now, node, Token(frame.token), frame.reply)
+            }
             ReaderEvent::Meta { token, response } => {
                 self.chain.metad_responded(now, Token(token), &response);
                 if self.check_token == Some(token) {

@@ -65,7 +65,8 @@ pub(crate) struct Peers {
     nodes: Table<NodeIx, Node>,
     node_by_id: Map<NodeId, NodeIx>,
     drives: Table<DriveIx, Drive>,
-    drive_by_id: Map<DriveId, DriveIx>,
+    /// The key includes the node, so that no node can claim or speak for the drive of another.
+    drive_by_id: Map<(NodeId, DriveId), DriveIx>,
     /// The drives that metad considers down, and when that list was last received or requested.
     down: BTreeSet<DriveId>,
     down_as_of: Time,
@@ -94,16 +95,16 @@ impl Peers {
 
     /// Returns the index of the drive, adding it and its node if they are new.
     pub fn add_drive(&mut self, now: Time, id: DriveId, node: NodeId) -> DriveIx {
-        let node = self.add_node(now, node);
-        *self.drive_by_id.entry(id).or_insert_with(|| {
+        let (key, node) = ((node, id), self.add_node(now, node));
+        *self.drive_by_id.entry(key).or_insert_with(|| {
             let drive = self.drives.push(Drive { id, node, ..Drive::default() });
             self.nodes[node].drives.push(drive);
             drive
         })
     }
 
-    pub fn find_drive(&self, id: DriveId) -> Option<DriveIx> {
-        self.drive_by_id.get(&id).copied()
+    pub fn find_drive(&self, node: NodeId, id: DriveId) -> Option<DriveIx> {
+        self.drive_by_id.get(&(node, id)).copied()
     }
 
     pub fn is_connected(&self, id: NodeId) -> bool {

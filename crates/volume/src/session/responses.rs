@@ -23,7 +23,10 @@ impl Session {
     pub(super) fn node_replied(&mut self, node: NodeId, frame: ReplyFrame) {
         let (token, now) = (Token(frame.token), self.cx.now);
         if is_chain_token(token) {
-            return self.with_chain(|chain| chain.node_replied(now, token, frame.reply));
+            return self.with_chain(|chain| chain.node_replied(now, node, token, frame.reply));
+        }
+        if self.is_expected_from_another(node, &frame) {
+            return;
         }
         let cx = &mut self.cx;
         // Messages about a whole drive carry branch 0.
@@ -31,18 +34,20 @@ impl Session {
             return;
         }
         match frame.reply {
-            Reply::Acks(acks) => acks.iter().for_each(|ack| self.write_acknowledged(ack)),
-            Reply::FlushBegun { drive, flush } if let Some(drive) = cx.peers.find_drive(drive) => {
+            Reply::Acks(acks) => acks.iter().for_each(|ack| self.write_acknowledged(node, ack)),
+            Reply::FlushBegun { drive, flush } if let Some(drive) = cx.peers.find_drive(node, drive) => {
                 self.flush_begun(drive, flush)
             }
-            Reply::FlushDone { drive, flush } if let Some(drive) = cx.peers.find_drive(drive) => {
+            Reply::FlushDone { drive, flush } if let Some(drive) = cx.peers.find_drive(node, drive) => {
                 self.flush_done(drive, flush)
             }
-            Reply::DriveState { drive, failed, in_doubt } if let Some(drive) = cx.peers.find_drive(drive) => {
+            Reply::DriveState { drive, failed, in_doubt }
+                if let Some(drive) = cx.peers.find_drive(node, drive) =>
+            {
                 self.drive_state_changed(drive, failed, in_doubt.contains(&self.cx.branch));
             }
             Reply::BadBlocks { chunk, incarnation, blocks }
-                if let Some(drive) = cx.peers.find_drive(frame.drive) =>
+                if let Some(drive) = cx.peers.find_drive(node, frame.drive) =>
             {
                 let has_new_work = self.repairs.reported(cx, drive, chunk, incarnation, &blocks);
                 if has_new_work {
@@ -73,7 +78,7 @@ impl Session {
             }
             Reply::Refused { refusal: Refusal::OldEpoch, .. } => self.end(CloseReason::Fenced),
             Reply::Refused { refusal, version } => {
-                match (cx.rpc.take(token), cx.peers.find_drive(frame.drive)) {
+                match (cx.rpc.take(token), cx.peers.find_drive(node, frame.drive)) {
                     (Some(call), _) => self.call_refused(call, token, refusal),
                     (None, Some(drive)) => self.write_refused(drive, version, refusal),
                     (None, None) => {}
@@ -82,6 +87,20 @@ impl Session {
             reply if let Some(call) = cx.rpc.take(token) => self.call_succeeded(call, token, reply),
             _ => {}
         }
+    }
+
+    /// Returns whether `frame` responds to a request or a resync attempt that was given to another node than `node`.
+    fn is_expected_from_another(&self, node: NodeId, frame: &ReplyFrame) -> bool {
+        let callee = self.cx.rpc.drive_of(Token(frame.token)).map(|drive| self.cx.peers.node_of(drive).id);
+        let target = match frame.reply {
+            Reply::ResyncProgress { number, .. }
+            | Reply::ResyncFetched { number, .. }
+            | Reply::ResyncFailed { number, .. } => {
+                self.resync.attempts().find(|a| a.id.number == number).map(|a| a.location.node)
+            }
+            _ => None,
+        };
+        callee.into_iter().chain(target).any(|expected| expected != node)
     }
 
     fn call_succeeded(&mut self, call: Call, token: Token, reply: Reply) {

@@ -204,12 +204,16 @@ impl Session {
 
     /// The expiry of the lease that covers the drive, or `Time::ZERO` if there is none.
     pub fn lease_until(&self, drive: DriveId, leases: &dyn Leases) -> Time {
-        self.cx.peers.find_drive(drive).map_or(Time::ZERO, |drive| self.cx.lease_until(drive, leases))
+        self.cx
+            .peers
+            .drives()
+            .find(|d| self.cx.peers[*d].id == drive)
+            .map_or(Time::ZERO, |drive| self.cx.lease_until(drive, leases))
     }
 
     /// Whether the session considers the drive in doubt.
     pub fn is_in_doubt(&self, drive: DriveId) -> bool {
-        self.cx.peers.find_drive(drive).is_some_and(|drive| self.cx.peers[drive].in_doubt)
+        self.cx.peers.drives().any(|d| self.cx.peers[d].id == drive && self.cx.peers[d].in_doubt)
     }
 
     /// Whether the drive's replica of the chunk is reachable and not in doubt, so that it can be a witness

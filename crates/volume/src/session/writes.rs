@@ -9,11 +9,11 @@ use crate::io::window::{Refused, Settled};
 use crate::recovery::resync::Step;
 use crate::request::GuestError;
 use proto::message::Ack;
-use proto::{ChunkIndex, Refusal, Span, Version};
+use proto::{ChunkIndex, NodeId, Refusal, Span, Version};
 
 impl Session {
-    pub(super) fn write_acknowledged(&mut self, ack: &Ack) {
-        let drive = self.cx.peers.find_drive(ack.drive);
+    pub(super) fn write_acknowledged(&mut self, node: NodeId, ack: &Ack) {
+        let drive = self.cx.peers.find_drive(node, ack.drive);
         let Some(drive) = drive.filter(|_| ack.branch == self.cx.branch) else { return };
         let Some((_, slot)) = self.window.awaited(&self.cx, drive, ack.version) else { return };
         let seq = ack.version.seq;

@@ -29,6 +29,23 @@ fn a_write_goes_to_all_replicas_with_one_version_and_completes_when_all_acknowle
 }
 
 #[test]
+fn a_node_cannot_acknowledge_a_write_or_a_flush_for_another() {
+    let mut world = written_world(8, 1);
+    for op in [write_op(5, 42), GuestOp::Flush] {
+        let ticket = submit(&mut world, 0, op);
+        run(&mut world, 0, &[1, 2], 5);
+        while world.deliver_to_replica(0, NodeId(3)) {}
+        (0..5).for_each(|_| world.drive_steps(NodeId(3)));
+        // Node 2 sends exact copies of node 3's replies before they arrive.
+        let replies = world.hosts[0].links[&NodeId(3)].to_session.clone();
+        replies.into_iter().for_each(|frame| world.event(0, Event::Reply { node: NodeId(2), frame }));
+        assert_eq!(result_of(&world, ticket), None);
+        while world.deliver_to_session(0, NodeId(3)) {}
+        assert_eq!(result_of(&world, ticket), Some(Ok(vec![])));
+    }
+}
+
+#[test]
 fn the_first_write_under_a_configuration_carries_it_once() {
     let mut world = serving_world();
     write(&mut world, 0, 1, 1);

@@ -318,7 +318,7 @@ impl World {
     }
     fn deliver_reply(&mut self, n: NodeId) {
         if let Some(frame) = self.links.get_mut(&n).unwrap().1.pop_front() {
-            self.event(ReaderEvent::Reply { frame });
+            self.event(ReaderEvent::Reply { node: n, frame });
         }
     }
     /// Responds to the oldest metad request, with `Unavailable` unless `available` is set.

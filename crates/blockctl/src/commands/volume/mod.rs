@@ -1,6 +1,7 @@
 //! `blockctl volume`. The commands that need only one short request are here, and the others in submodules.
 
 mod create;
+mod grant;
 mod resize;
 mod salvage;
 mod set;
@@ -42,6 +43,8 @@ pub enum Command {
     Rollback(create::Rollback),
     Flatten(resize::Flatten),
     Quota(Quota),
+    Grant(grant::Grant),
+    Revoke(grant::Revoke),
     Space(space::Space),
     Verify(verify::Verify),
     AcceptLoss(AcceptLoss),
@@ -67,6 +70,8 @@ impl Command {
             Command::Rollback(args) => block_on(args.run(context)),
             Command::Flatten(args) => block_on(args.run(context)),
             Command::Quota(args) => block_on(args.run(context)),
+            Command::Grant(args) => block_on(args.run(context)),
+            Command::Revoke(args) => block_on(args.run(context)),
             Command::Space(args) => block_on(args.run(context)),
             Command::Verify(args) => block_on(args.run(context)),
             Command::AcceptLoss(args) => block_on(args.run(context)),

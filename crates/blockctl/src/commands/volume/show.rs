@@ -1,5 +1,6 @@
 //! `blockctl volume list` and `show`.
 
+use super::grant::grant_text;
 use super::{quota_text, trash};
 use crate::context::Context;
 use crate::error::Result;
@@ -206,6 +207,7 @@ fn to_text(volume: &v1::Volume, names: &NodeNames) -> String {
         ("Parent", volume.parent.clone()),
         ("Policies", list(&volume.policies)),
         ("Quota", quota.unwrap_or_default()),
+        ("Granted to", list(&Vec::from_iter(volume.grants.iter().map(|g| grant_text(&g.user, g.read_only))))),
         (
             "Snapshots",
             list(&volume.snapshots[older..]) + &text_if(older > 0, format!(" (and {older} older)")),
@@ -251,6 +253,8 @@ fn to_json(volume: &v1::Volume, chunks: &[v1::Chunk], names: &NodeNames) -> Valu
     let migration = volume
         .migration
         .map(|m| json!({"node": names.get(m.node), "until_ms": m.until_ms, "force": m.force}));
+    let grants =
+        Value::from_iter(volume.grants.iter().map(|g| json!({"user": g.user, "read_only": g.read_only})));
     let resync = volume.resync.unwrap_or_default();
     json!({
         "name": volume.name, "id": volume.id, "branch": volume.branch, "state": volume.state,
@@ -265,7 +269,7 @@ fn to_json(volume: &v1::Volume, chunks: &[v1::Chunk], names: &NodeNames) -> Valu
             "left_bytes": resync.left_bytes, "moved_bytes": resync.moved_bytes, "rate": resync.rate,
             "left_seconds": seconds_left(&resync),
         },
-        "placement": placement, "snapshots": volume.snapshots,
+        "placement": placement, "snapshots": volume.snapshots, "grants": grants,
         "parent": volume.parent, "policies": volume.policies, "snapshot_quota": volume.snapshot_quota,
         "quota_manual_only": volume.quota_manual_only, "bad_blocks": volume.bad_blocks, "chunks": chunks,
     })

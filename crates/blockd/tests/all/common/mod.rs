@@ -115,7 +115,14 @@ impl FakeNode {
             let geometry = Geometry { size: SIZE, chunk_shift: 24 };
             let read_only = volume.contains('@');
             let point = ResumePoint::Volume { branch: BranchId(1), epoch: proto::Epoch(1) };
-            let info = ExportInfo { name: volume, branch: BranchId(1), geometry, read_only, point };
+            let info = ExportInfo {
+                volume: proto::VolumeId(1),
+                name: volume,
+                branch: BranchId(1),
+                geometry,
+                read_only,
+                point,
+            };
             return self.effects.push_back(Effect::ExportOpened { export, info });
         }
         let error = match volume.as_str() {

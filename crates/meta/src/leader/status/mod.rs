@@ -263,6 +263,7 @@ impl Service {
             parent: row.parent_link().map(|link| state.point_name(link.branch, link.generation)),
             policies: policy_names(state, id),
             quota: state.quota(id),
+            grants: state.grants_for(id),
             bad_blocks: self.bad_block_count(state, volume.branch),
         }
     }

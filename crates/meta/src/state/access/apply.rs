@@ -69,6 +69,10 @@ impl MetaState {
                 Some(self.apply_user_create(name, user, *replace)?)
             }
             AccessOp::UserDelete { name } => Some(self.apply_user_delete(name)?),
+            AccessOp::Grant { volume, user, read_only } => {
+                self.apply_grant(volume, user, Some(*read_only))?
+            }
+            AccessOp::Revoke { volume, user } => self.apply_grant(volume, user, None)?,
             AccessOp::Rotate(step) => self.access.rotate(step),
             AccessOp::Log(event) => Some(event.clone()),
         };
@@ -181,6 +185,7 @@ impl MetaState {
 
     fn apply_user_delete(&mut self, name: &str) -> Result<AccessEvent, AdminRefusal> {
         self.access.users.remove(name).ok_or_else(|| AccessRefusal::NoUser { name: name.into() })?;
+        self.access.grants.remove(name);
         Ok(AccessEvent::UserDeleted { name: name.into() })
     }
 

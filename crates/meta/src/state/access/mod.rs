@@ -6,11 +6,12 @@
 //! A node's key ID is [`Node::identity`](crate::Node::identity).
 
 mod apply;
+mod grants;
 mod text;
 
 pub use text::{AccessEvent, AccessRefusal};
 
-use proto::{NodeId, ProcessNumber};
+use proto::{NodeId, ProcessNumber, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -132,6 +133,10 @@ pub enum AccessOp {
     Rotate(RotationStep),
     /// Only logs a change that was made outside the replicated state.
     Log(AccessEvent),
+    /// Allows a user to open a volume and its snapshots with NBD over TCP. It replaces an earlier grant.
+    Grant { volume: String, user: String, read_only: bool },
+    /// Removes a user's grant for a volume, if there is one.
+    Revoke { volume: String, user: String },
 }
 
 /// The cluster's authorities and the holders of its certificates. It is stored as one row.
@@ -150,6 +155,8 @@ pub struct Access {
     /// After a restore, an unknown node may have been added since the backup. These were removed instead.
     removed_nodes: BTreeSet<NodeId>,
     users: BTreeMap<String, User>,
+    /// Whether each grant is read-only, by user and volume. Both exist, but the volume may be in the trash.
+    grants: BTreeMap<String, BTreeMap<VolumeId, bool>>,
 }
 
 impl Access {

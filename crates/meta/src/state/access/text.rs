@@ -24,6 +24,8 @@ pub enum AccessEvent {
     AuthoritySwitched,
     AuthorityRetired,
     Requested { action: String },
+    Granted { volume: String, user: String, read_only: bool },
+    Revoked { volume: String, user: String },
 }
 
 impl AccessEvent {
@@ -42,6 +44,8 @@ impl AccessEvent {
             AccessEvent::AuthoritySwitched => "AuthoritySwitched",
             AccessEvent::AuthorityRetired => "AuthorityRetired",
             AccessEvent::Requested { .. } => "Requested",
+            AccessEvent::Granted { .. } => "VolumeGranted",
+            AccessEvent::Revoked { .. } => "VolumeRevoked",
         }
     }
 }
@@ -78,6 +82,14 @@ impl fmt::Display for AccessEvent {
             AccessEvent::AuthoritySwitched => f.write_str("Switched to the new certificate authority"),
             AccessEvent::AuthorityRetired => f.write_str("Retired the old certificate authority"),
             AccessEvent::Requested { action } => write!(f, "Requested {action}"),
+            AccessEvent::Granted { volume, user, read_only } => {
+                write!(
+                    f,
+                    "Granted volume {volume} to user {user}{}",
+                    if *read_only { " (read-only)" } else { "" }
+                )
+            }
+            AccessEvent::Revoked { volume, user } => write!(f, "Revoked volume {volume} from user {user}"),
         }
     }
 }

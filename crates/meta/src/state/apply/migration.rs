@@ -93,8 +93,14 @@ impl MetaState {
             return Some(MetaResponse::Refused(MetaRefusal::NotReady));
         }
         row.migration = None;
-        let elsewhere =
-            RemoteSession { branch, name, geometry: row.geometry, node: holder, epoch: row.epoch };
+        let elsewhere = RemoteSession {
+            volume: row.volume,
+            branch,
+            name,
+            geometry: row.geometry,
+            node: holder,
+            epoch: row.epoch,
+        };
         self.mark_dirty(Key::Branch(branch));
         Some(MetaResponse::RemoteSession(Box::new(elsewhere)))
     }

@@ -110,6 +110,7 @@ impl MetaState {
             self.apply_seal_abort(at, branch, seal.generation);
         }
         self.forget_policies(id);
+        self.forget_grants(id);
         // Newest first, because a fork must be erased before its parent.
         let branches: Vec<BranchId> = self.branches_of(id).rev().collect();
         for b in &branches {

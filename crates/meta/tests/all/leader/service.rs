@@ -526,6 +526,7 @@ fn a_new_watch_gets_the_full_state_and_then_changes() {
     fleet.nodes.get_mut(&node).unwrap().inbox.clear();
     fleet.event(ServiceEvent::WatchOpened { node, process: proto::ProcessNumber(1) });
     let mut inbox = fleet.nodes[&node].inbox.clone();
+    assert!(matches!(inbox.remove(0), WatchUpdate::Access(list) if list.nodes.len() == 3));
     // Ignore the settings, which may arrive in any order.
     inbox.retain(|u| !matches!(u, WatchUpdate::Scrub { .. } | WatchUpdate::FullThreshold { .. }));
     let WatchUpdate::Nodes(nodes) = &inbox[0] else { panic!("{inbox:?}") };

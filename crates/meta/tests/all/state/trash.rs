@@ -329,3 +329,22 @@ fn an_unsealed_protected_snapshot_blocks_trashing() {
     assert_eq!(world.node(Op::Detach { branch, epoch, clean: false }), MetaResponse::Ok);
     assert_eq!(world.refusal_code(trash_op(volume)), 1406);
 }
+
+#[test]
+fn grants_are_suspended_in_the_trash_and_survive_a_new_certificate() {
+    use meta::access::{AccessOp, Role, User};
+    let (mut world, volume, _) = World::with_volume(3, SIZE);
+    let user = |key| {
+        let user = User { role: Role::Nbd, key, expires_ms: 0 };
+        Op::Access(AccessOp::UserCreate { name: "u".into(), user, replace: true })
+    };
+    let grant = Op::Access(AccessOp::Grant { volume: "v".into(), user: "u".into(), read_only: true });
+    let steps =
+        [(user(1), ""), (grant, "v"), (user(2), "v"), (trash_op(volume), ""), (restore(volume, "w"), "w")];
+    for (op, granted) in steps.into_iter().chain([(trash_op(volume), ""), (purge(volume, true), "")]) {
+        world.admin(op).expect("the operation is valid");
+        let users = world.state.access_list().users;
+        assert_eq!(users[0].grants.iter().map(|grant| grant.name.as_str()).collect::<String>(), granted);
+    }
+    assert_eq!(world.state.grants_for(volume), []);
+}

@@ -156,13 +156,13 @@ fn stalled_handshake_times_out() {
     links.maintain(T0, &mut out);
     let link = dialled(&mut out).unwrap();
     assert_eq!(links.maintain(T0 + HANDSHAKE_TIMEOUT, &mut out), [link]);
-    links.on_accepted(T0, LinkId(1 << 63));
+    links.on_accepted(T0, LinkId(1 << 63), NodeId(2));
     assert!(links.maintain(T0 + HANDSHAKE_TIMEOUT, &mut out).contains(&LinkId(1 << 63)));
 }
 
 fn accept(links: &mut Links, id: u64, process: u64, connection: u64) -> Result<Option<LinkId>, Refusal> {
     let id = LinkId(id);
-    links.on_accepted(T0, id);
+    links.on_accepted(T0, id, NodeId(2));
     links.on_hello(T0, id, agreed(process, connection))?;
     let older = links.superseded_by(id);
     if let Some(older) = older {
@@ -195,4 +195,17 @@ fn seeded_bug_keeps_old_connections() {
     assert_eq!(accept(&mut links, 100, 3, 10), Ok(None));
     assert_eq!(accept(&mut links, 101, 3, 11), Ok(None));
     assert!(links.links.get(&LinkId(100)).is_some_and(Link::is_up));
+}
+
+#[test]
+fn hello_must_come_from_the_authenticated_node() {
+    let (mut links, _) = new_links();
+    let mut hello = Vec::new();
+    frame::encode_hello(&mut hello, &identity(2).initiate(NodeId(1), ConnectionNumber(1)));
+    links.on_accepted(T0, LinkId(100), NodeId(3));
+    let forged = links.decode(T0, LinkId(100), &mut &hello[..], false);
+    assert!(matches!(forged, Some(Incoming::Refused { refusal: Refusal::WrongIdentity, .. })));
+    // The forged `Hello` has not used up the connection number.
+    links.on_accepted(T0, LinkId(101), NodeId(2));
+    assert!(matches!(links.decode(T0, LinkId(101), &mut &hello[..], false), Some(Incoming::Hello)));
 }

@@ -424,7 +424,7 @@ impl Cluster {
         }
         let accepted = LinkId(1 << 63 | self.next_id());
         self.connections.push([(from, link), (to, accepted)]);
-        self.schedule(NETWORK_LATENCY, to, Input::Event(Event::Accepted { link: accepted }));
+        self.schedule(NETWORK_LATENCY, to, Input::Event(Event::Accepted { link: accepted, peer: from }));
         self.schedule(NETWORK_LATENCY, from, Input::Event(Event::Dialled { link }));
     }
 

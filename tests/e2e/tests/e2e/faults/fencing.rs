@@ -25,10 +25,10 @@ fn check_fencing(cluster: &Cluster, guest: &mut StorageDaemon) -> Result<()> {
     Ok(())
 }
 
-/// Makes `guest` close the volume and open it again, after which it is a new guest.
-fn check_reopening(guest: &mut StorageDaemon, server: &Value) -> Result<()> {
+/// Makes `guest` close the volume and open it again, after which it is a new guest. `disk` addresses the node.
+fn check_reopening(guest: &mut StorageDaemon, mut disk: Value) -> Result<()> {
     guest.monitor.execute("blockdev-del", &json!({"node-name": "disk"}))?;
-    let disk = json!({"driver": "nbd", "node-name": "disk", "server": server, "export": "v"});
+    (disk["driver"], disk["node-name"], disk["export"]) = (json!("nbd"), json!("disk"), json!("v"));
     guest.monitor.execute("blockdev-add", &disk)?;
     guest.io(&["read -P 3 0 4k", "write -P 5 0 4k"])
 }
@@ -43,7 +43,7 @@ fn local_guest_is_fenced_across_restarts_and_forgotten_when_it_exits() -> Result
     let mut guest = StorageDaemon::start(&cluster, "n1", "v")?;
     check_fencing(&cluster, &mut guest)?;
     qemu::io(&cluster.uri("n1", "v"), &["read -P 3 0 4k"]).context("another process is a new guest")?;
-    check_reopening(&mut guest, &json!({"type": "unix", "path": cluster.nbd_socket("n1")}))?;
+    check_reopening(&mut guest, json!({"server": {"type": "unix", "path": cluster.nbd_socket("n1")}}))?;
 
     let records = || Ok::<_, anyhow::Error>(std::fs::read_to_string(cluster.dir().join("n1/state/clients"))?);
     assert_eq!(records()?.lines().count(), 1);
@@ -53,22 +53,21 @@ fn local_guest_is_fenced_across_restarts_and_forgotten_when_it_exits() -> Result
 }
 
 #[test]
-fn guest_over_tcp_is_fenced_across_restarts() -> Result<()> {
+fn guest_over_tls_is_fenced_across_restarts() -> Result<()> {
     if !prerequisites::available(&["qemu-storage-daemon", "qemu-io"])? {
         return Ok(());
     }
     let cluster = Host::shared()?.cluster(3).start()?;
     cluster.create_volume("v", "16MiB")?;
-    let config = cluster.dir().join("n1/blockd.toml");
-    std::fs::write(&config, format!("nbd_tcp = \"127.0.0.1:0\"\n{}", std::fs::read_to_string(&config)?))?;
-    cluster.kill("n1")?;
-    cluster.start("n1")?;
-    let address = std::fs::read_to_string(cluster.dir().join("n1/state/nbd.addr"))?;
-    let (host, port) = address.trim().split_once(':').context("nbd.addr has no port")?;
-    let server = format!("server.type=inet,server.host={host},server.port={port}");
-    let mut guest = StorageDaemon::start_with(&cluster, "n1", "v", &server)?;
+    cluster.ctl("user create host1 --role nbd --output host1")?;
+    cluster.ctl("volume grant v host1")?;
+    let port = cluster.enable_nbd_tcp("n1")?.port().to_string();
+    let server = format!("server.type=inet,server.host=127.0.0.1,server.port={port},tls-creds=tls");
+    let credentials = "--object tls-creds-x509,id=tls,endpoint=client,dir=host1";
+    let mut guest = StorageDaemon::start_with(&cluster, "n1", "v", &server, credentials)?;
     check_fencing(&cluster, &mut guest)?;
-    check_reopening(&mut guest, &json!({"type": "inet", "host": host, "port": port}))?;
+    let server = json!({"type": "inet", "host": "127.0.0.1", "port": port});
+    check_reopening(&mut guest, json!({"server": server, "tls-creds": "tls"}))?;
     drop(guest);
     cluster.destroy()
 }

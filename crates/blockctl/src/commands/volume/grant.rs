@@ -1,0 +1,61 @@
+//! `blockctl volume grant` and `revoke`.
+
+use crate::context::Context;
+use crate::error::Result;
+use crate::output::{Output, text_if};
+use api::v1;
+use client::control::{Rpc, request_id};
+
+/// Allow a user to open a volume and its snapshots with NBD over TCP.
+///
+/// The grant replaces the user's earlier one for this volume. Clients on a node's Unix socket need no grant.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("volume grant web host7", "volume grant db backup --read-only"))]
+pub struct Grant {
+    /// Name of the volume.
+    volume: String,
+    /// Name of a user from `blockctl user create`.
+    user: String,
+    /// Allow only reading. The user's connections that may write are ended.
+    #[arg(long)]
+    read_only: bool,
+}
+
+/// Formats a grant as `backup` or `backup (read-only)`.
+pub fn grant_text(user: &str, read_only: bool) -> String {
+    format!("{user}{}", text_if(read_only, " (read-only)"))
+}
+
+impl Grant {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let Grant { volume, user, read_only } = self;
+        let object = format!("volume {volume} to user {}", grant_text(&user, read_only));
+        let change = context.change(&format!("grant {object}"))?;
+        let request = v1::GrantVolumeRequest { name: volume, user, read_only, request_id: request_id() };
+        change.send(request, Rpc::grant_volume).await?;
+        Ok(change.report(Output::message("volume.grant/1", format!("Granted {object}"))))
+    }
+}
+
+/// Remove a user's grant for a volume.
+///
+/// The user's connections to the volume and its snapshots are ended.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("volume revoke web host7"))]
+pub struct Revoke {
+    /// Name of the volume.
+    volume: String,
+    /// Name of the user.
+    user: String,
+}
+
+impl Revoke {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let Revoke { volume, user } = self;
+        let object = format!("volume {volume} from user {user}");
+        let change = context.change(&format!("revoke {object}"))?;
+        let request = v1::RevokeVolumeRequest { name: volume, user, request_id: request_id() };
+        change.send(request, Rpc::revoke_volume).await?;
+        Ok(change.report(Output::message("volume.revoke/1", format!("Revoked {object}"))))
+    }
+}
