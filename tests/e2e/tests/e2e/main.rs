@@ -16,6 +16,7 @@
 
 mod clean_room;
 mod clients;
+mod data_path;
 mod faults;
 mod operations;
 mod simulator;

@@ -1,0 +1,125 @@
+//! NBD over TCP with QEMU, libnbd and the `client` crate: TLS is required, and a user gets only what is granted.
+
+use super::{open, tls_uri, write};
+use crate::random_bytes;
+use anyhow::{Context, Result, ensure};
+use client::nbd_client::{Client, Error, Settings};
+use e2e::{Cluster, Host, Json, Outcome, Run, eventually, prerequisites, wait_until};
+use serde_json::json;
+
+const SIZE: usize = 4 << 20;
+const NOT_GRANTED: &str = "is not granted to user u";
+
+fn start() -> Result<Cluster> {
+    let cluster = Host::shared()?.cluster(1).start()?;
+    cluster.enable_nbd_tcp("n1")?;
+    for volume in ["v", "other"] {
+        cluster.create_volume(volume, "4MiB --copies 1")?;
+    }
+    cluster.ctl("user create u --role nbd --output u")?;
+    Ok(cluster)
+}
+
+/// Runs `qemu-img` with the options of `export` in place of `IMAGE`.
+fn qemu_img(cluster: &Cluster, arguments: &str, export: &str) -> Result<Outcome> {
+    let port = cluster.address("n1", "nbd")?.port();
+    let image = format!("driver=nbd,host=127.0.0.1,port={port},export={export},tls-creds=tls");
+    let mut command = cluster.program("qemu-img");
+    command
+        .words(&arguments.replace("IMAGE", &image))
+        .words("--object tls-creds-x509,id=tls,endpoint=client,dir=u");
+    command.outcome()
+}
+
+/// Fails unless `result` is a refusal for lack of a grant.
+fn not_granted<T>(result: Result<T>) -> Result<()> {
+    let error = result.err().context("the client was admitted")?;
+    Ok(ensure!(format!("{error:#}").contains(NOT_GRANTED), "{error:#}"))
+}
+
+fn wait_for_disconnection(mut client: Client) -> Result<()> {
+    wait_until("the connection to end", 60, || {
+        Ok(matches!(client.read(0, 512), Err(Error::Closed | Error::Io(_))))
+    })
+}
+
+#[test]
+fn qemu_and_libnbd_work_over_tls_and_need_a_grant() -> Result<()> {
+    if !prerequisites::available(&["qemu-img", "nbdcopy", "nbdinfo"])? {
+        return Ok(());
+    }
+    let (cluster, data) = (start()?, random_bytes(SIZE));
+    std::fs::write(cluster.path("in"), &data)?;
+    let uri = |export| tls_uri(&cluster, "u", export);
+    let upload = "convert -n -f raw in --target-image-opts IMAGE";
+    qemu_img(&cluster, upload, "v")?.exit_code(1)?.mentions(&[NOT_GRANTED])?;
+    cluster.program("nbdcopy").args([&uri("v")?, "out"]).outcome()?.exit_code(1)?.mentions(&["policy"])?;
+
+    cluster.ctl("volume grant v u")?;
+    assert_eq!(cluster.show("v")?["grants"], json!([{"user": "u", "read_only": false}]));
+    qemu_img(&cluster, upload, "v")?.success()?;
+    cluster.ctl("snapshot create v@s")?;
+    cluster.program("nbdcopy").args([&uri("v@s")?, "out"]).run()?;
+    assert!(std::fs::read(cluster.path("out"))? == data);
+    std::fs::write(cluster.path("in"), vec![7; SIZE])?;
+    cluster.program("nbdcopy").args(["in", &uri("v")?]).run()?;
+    qemu_img(&cluster, "convert -O raw --image-opts IMAGE back", "v")?.success()?;
+    assert!(std::fs::read(cluster.path("back"))? == vec![7; SIZE]);
+
+    let listed =
+        cluster.program("nbdinfo").args(["--list", "--json", &uri("")?]).outcome()?.success()?.json()?;
+    assert_eq!(listed.strings("exports", "export-name")?, ["v"]);
+    let plain = format!("nbd://{}/v", cluster.address("n1", "nbd")?);
+    cluster.program("qemu-img").args(["info", &plain]).outcome()?.exit_code(1)?.mentions(&["TLS"])?;
+    cluster.destroy()
+}
+
+#[test]
+fn grants_are_enforced_revoked_and_not_inherited() -> Result<()> {
+    let (cluster, data) = (start()?, random_bytes(SIZE));
+    let uri = |export| tls_uri(&cluster, "u", export);
+    cluster.refused("volume grant v missing", "E1007")?;
+    cluster.ctl("--dry-run volume grant other u")?;
+    cluster.ctl("volume grant v u")?;
+    for snapshot in ["v@s", "other@s"] {
+        cluster.ctl(&format!("snapshot create {snapshot}"))?;
+    }
+    write(&uri("v")?, &data)?;
+    let changes =
+        |export| Ok(Client::with_context(&uri(export)?.parse()?, Settings::default(), "blockd:changed:s")?);
+    assert!(changes("v")?.negotiated().context.is_some());
+    for export in ["other", "other@s", "missing"] {
+        not_granted(changes(export))?;
+        not_granted(Client::query(&uri(export)?.parse()?, Settings::default()).map_err(Into::into))?;
+    }
+
+    let writer = open(&uri("v")?)?;
+    cluster.ctl("volume grant v u --read-only")?;
+    wait_for_disconnection(writer)?;
+    let mut reader = open(&uri("v")?)?;
+    assert!(reader.write(0, &[0; 512]).is_err_and(|error| matches!(error, Error::Request(_))));
+    assert!(reader.read(0, SIZE)? == data);
+    cluster.ctl("volume revoke v u")?;
+    wait_for_disconnection(reader)?;
+    not_granted(open(&uri("v@s")?))?;
+
+    // A grant follows its volume, and not the name.
+    cluster.ctl("volume grant other u")?;
+    cluster.ctl("volume rename other renamed")?;
+    eventually(60, || open(&uri("renamed")?))?.disconnect();
+    cluster.ctl("volume delete renamed --with-snapshots --yes")?;
+    cluster.create_volume("renamed", "4MiB --copies 1")?;
+    not_granted(open(&uri("renamed")?))?;
+
+    cluster.ctl("volume grant renamed u")?;
+    let client = eventually(60, || open(&uri("renamed")?))?;
+    cluster.ctl("user delete u --yes")?;
+    wait_for_disconnection(client)?;
+    cluster.ctl("user create u --role nbd --output second")?;
+    let second = tls_uri(&cluster, "second", "renamed")?;
+    eventually(60, || not_granted(open(&second)))?;
+    cluster.ctl("volume grant renamed u")?;
+    eventually(60, || open(&second))?.disconnect();
+    assert!(open(&uri("renamed")?).is_err(), "the first user's certificate stays invalid");
+    cluster.destroy()
+}
