@@ -12,6 +12,7 @@ mod operations;
 mod rebuild;
 mod report;
 mod snapshots;
+mod tls;
 
 use anyhow::Result;
 use e2e::fio::Stats;
@@ -29,6 +30,12 @@ pub enum Benchmark {
     },
     /// Writes after a snapshot, and reads through 50 snapshots or 10 levels of clones
     Snapshots(Mode),
+    /// 4 KiB random writes and 1 MiB writes with and without encryption between the nodes (5 minutes)
+    Tls {
+        /// Run a single short round, and do not fail if the target is missed
+        #[arg(long)]
+        quick: bool,
+    },
     /// Latency of snapshots, clones and rollbacks of a large volume, and the stall that its guest sees
     Operations {
         /// Space in use in the volume, in GiB; the drive files stay sparse
@@ -69,6 +76,7 @@ impl Benchmark {
         match self {
             Benchmark::Io { job, mode } => io::run(job.as_deref().unwrap_or_default(), mode),
             Benchmark::Snapshots(mode) => snapshots::run(mode),
+            Benchmark::Tls { quick } => tls::run(quick),
             Benchmark::Operations { gib } => operations::run(gib),
             Benchmark::Control => latency::control(),
             Benchmark::Failover => latency::failover(),
