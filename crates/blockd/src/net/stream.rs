@@ -205,7 +205,9 @@ impl Stream {
     }
 
     /// Closes the socket. Output that it does not take immediately is lost. `tag` is that of a send.
-    pub fn close<T>(mut self, ring: &mut Ring<T>, tag: T) {
+    pub fn close<T: Copy>(mut self, ring: &mut Ring<T>, tag: T) {
+        // The last output of a link may be the reason for refusing it.
+        let _ = self.flush(ring, tag, drop);
         if let Some(tls) = self.tls.as_mut().filter(|_| self.sending == 0) {
             let mut last = Outgoing::default();
             last.push(tls.close());
