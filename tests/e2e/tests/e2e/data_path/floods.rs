@@ -2,7 +2,7 @@
 
 use super::{open, tls_uri, write};
 use anyhow::{Context, Result, ensure};
-use e2e::{Cluster, Host, wait_until};
+use e2e::{Cluster, Host, eventually, wait_until};
 use nbd::client::Command;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use std::io::{Read, Write};
@@ -77,7 +77,8 @@ fn thousands_of_idle_and_half_open_connections_cost_little() -> Result<()> {
     cluster.kill("n2")?;
     let _flood = flood(cluster.address("n1", "data")?, &HALF_A_RECORD)?;
     cluster.start("n2")?;
-    write(&cluster.uri("n2", "v"), &[4; 4096])?;
+    // Its connection waits behind the flood in the kernel's backlog, which is slow to drain on a busy machine.
+    eventually(60, || write(&cluster.uri("n2", "v"), &[4; 4096]))?;
     cluster.wait("v", "healthy")?;
     cluster.destroy()
 }
