@@ -12,6 +12,7 @@ use crate::control::ToShard;
 use crate::shard::mailbox::Sender;
 use crate::sys;
 use api::listener::Connection;
+use daemon::Resolver;
 use nbd::{StartTls, StartTlsStep};
 use node::LinkId;
 use pki::{Certificate, Subject, Tls};
@@ -19,6 +20,7 @@ use proto::NodeId;
 use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -28,6 +30,8 @@ use tokio::task::AbortHandle;
 /// The byte with which each end of a link states whether it requires encryption.
 const ENCRYPT: [u8; 1] = [1];
 const PLAINTEXT_ALLOWED: [u8; 1] = [0];
+/// How long a connection waits for the name server before it uses the peer's previous address.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// An NBD client that has completed `NBD_OPT_STARTTLS` with a user's certificate.
 pub struct NbdClient {
@@ -54,6 +58,7 @@ struct Shared {
     encrypt_links: bool,
     shard: Sender<ToShard>,
     failures: Failures,
+    resolver: Resolver,
 }
 
 impl Handshaker {
@@ -71,7 +76,13 @@ impl Handshaker {
     ) -> io::Result<Handshaker> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
-        let shared = Arc::new(Shared { tls, encrypt_links, shard, failures: Failures::default() });
+        let shared = Arc::new(Shared {
+            tls,
+            encrypt_links,
+            shard,
+            failures: Failures::default(),
+            resolver: Resolver::default(),
+        });
         let port = |name, listener| {
             let _context = handle.enter();
             Port::new(name, listener, shared.failures.clone())
@@ -109,7 +120,7 @@ impl Handshaker {
     pub(super) fn dial(&self, link: LinkId, node: NodeId, address: String) -> AbortHandle {
         let shared = self.shared.clone();
         let task = self.runtime.spawn(async move {
-            let socket = match TcpStream::connect(&address).await {
+            let socket = match shared.clone().connect(&address).await {
                 Ok(socket) => {
                     let result = shared.connect_peer(socket, node).await;
                     result.inspect_err(|error| shared.failures.record("data", &address, error)).ok()
@@ -137,6 +148,20 @@ impl Handshaker {
 }
 
 impl Shared {
+    async fn connect(self: Arc<Self>, address: &str) -> io::Result<TcpStream> {
+        let (previous, name) = (self.resolver.last(address), address.to_owned());
+        let lookup = async { tokio::task::spawn_blocking(move || self.resolver.resolve(&name)).await? };
+        let resolved = match previous {
+            Some(previous) => tokio::time::timeout(LOOKUP_TIMEOUT, lookup)
+                .await
+                .ok()
+                .and_then(Result::ok)
+                .unwrap_or(previous),
+            None => lookup.await?,
+        };
+        TcpStream::connect(resolved).await
+    }
+
     async fn connect_peer(&self, mut socket: TcpStream, node: NodeId) -> io::Result<Socket> {
         socket.set_nodelay(true)?;
         let (session, certificate) = Session::connect(&self.tls, &mut socket).await?;
