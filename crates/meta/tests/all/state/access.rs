@@ -9,7 +9,7 @@ const HOUR_MS: u64 = 3_600_000;
 
 fn create_token(world: &mut World, token: u8) {
     let op = AccessOp::TokenCreate { hash: [token; 32], ttl_ms: HOUR_MS, node_only: true };
-    world.admin(Op::Access(op)).unwrap();
+    world.admin(Op::Access(op)).expect("the token is created");
 }
 
 fn enroll(token: u8, key: u128, id: Option<NodeId>) -> Op {

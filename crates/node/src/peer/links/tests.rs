@@ -67,7 +67,7 @@ fn a_peer_that_has_restarted_is_redialled_without_backoff() {
     links.maintain(T0, &mut out);
     links.on_closed(T0, dialled(&mut out).unwrap());
     assert!(links.next_wake() > T0);
-    links.on_accepted(T0, LinkId(100));
+    links.on_accepted(T0, LinkId(100), NodeId(2));
     links.on_hello(T0, LinkId(100), agreed(4, 1)).unwrap();
     links.maintain(T0, &mut out);
     assert!(dialled(&mut out).is_some());
@@ -81,7 +81,7 @@ fn a_peer_of_the_next_release_is_served_in_frames_that_both_know() {
     hello.protocol = newer;
     let mut bytes = Vec::new();
     frame::encode_hello(&mut bytes, &hello);
-    links.on_accepted(T0, link);
+    links.on_accepted(T0, link, NodeId(2));
     assert!(matches!(links.decode(T0, link, &mut &bytes[..], false), Some(Incoming::Hello)));
     let source = crate::peer::Endpoints::RESYNC;
     assert_eq!(links.admit(T0, link, source, vec![], &mut out).protocol, frame::PROTOCOL_VERSION);
@@ -96,7 +96,7 @@ fn a_peer_of_the_next_release_is_served_in_frames_that_both_know() {
     (hello.protocol_min, hello.connection) = (newer, ConnectionNumber(2));
     bytes.clear();
     frame::encode_hello(&mut bytes, &hello);
-    links.on_accepted(T0, LinkId(101));
+    links.on_accepted(T0, LinkId(101), NodeId(2));
     let incoming = links.decode(T0, LinkId(101), &mut &bytes[..], false);
     assert!(matches!(incoming, Some(Incoming::Refused { refusal: Refusal::WrongVersion, .. })));
 }

@@ -173,7 +173,11 @@ fn only_a_current_member_can_use_the_data_port_and_only_as_itself() -> Result<()
         removal.join().expect("the command does not panic").map(drop)
     })?;
     let members = cluster.dir().join("n1/state/members");
-    eventually(60, || Ok(ensure!(std::fs::read_to_string(&members)?.lines().count() == 2)))?;
+    wait_until(
+        "n1 to store the members",
+        60,
+        || Ok(std::fs::read_to_string(&members)?.lines().count() == 2),
+    )?;
 
     // Without metad, a restarted node still knows who is a member.
     cluster.kill("m1 m2 m3 n1 n2")?;

@@ -34,7 +34,8 @@ fn qemu_img(cluster: &Cluster, arguments: &str, export: &str) -> Result<Outcome>
 /// Fails unless `result` is a refusal for lack of a grant.
 fn not_granted<T>(result: Result<T>) -> Result<()> {
     let error = result.err().context("the client was admitted")?;
-    Ok(ensure!(format!("{error:#}").contains(NOT_GRANTED), "{error:#}"))
+    ensure!(format!("{error:#}").contains(NOT_GRANTED), "{error:#}");
+    Ok(())
 }
 
 fn wait_for_disconnection(mut client: Client) -> Result<()> {
