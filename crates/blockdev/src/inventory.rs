@@ -39,7 +39,7 @@ pub struct Device {
     pub reason: Option<String>,
 }
 
-/// What the kernel knows about a device's write cache.
+/// A device's write cache, as the kernel reports it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Cache {
     /// The device reports that completed writes are durable.

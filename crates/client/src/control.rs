@@ -96,7 +96,7 @@ pub enum ControlError {
     InvalidFile {
         /// The file, or the directory of the credential.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The problem.
         cause: String,
     },
 }

@@ -18,7 +18,7 @@ pub struct Config {
     pub id: Option<u64>,
     /// Directory for the credential, the database and the Raft snapshots.
     pub state_dir: PathBuf,
-    /// Unix socket for the admin API. Whoever can open it is an administrator.
+    /// Unix socket for the admin API. Any process that can open it is an administrator.
     pub admin_socket: PathBuf,
     /// gRPC listen address for other metads, nodes and operators. With port 0 the kernel picks a port, which
     /// is stored in `state_dir/metad.addr` and reused at the next start.

@@ -32,7 +32,7 @@ pub enum Error {
     Invalid {
         /// The kind of input, such as "certificate".
         what: &'static str,
-        /// What is wrong with it.
+        /// The problem.
         detail: String,
     },
     /// A key or certificate could not be generated.

@@ -62,7 +62,7 @@ pub const VERSION: &str = if cfg!(feature = "next-version") {
     env!("CARGO_PKG_VERSION")
 };
 
-/// What a daemon reports about its program.
+/// A daemon's report about its program.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Build {
     /// The release, such as `0.1.0`. It is only displayed.

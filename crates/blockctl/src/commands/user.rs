@@ -63,7 +63,7 @@ impl Command {
 pub struct Create {
     /// Name of the user.
     name: String,
-    /// What the user may do: `admin` administers the cluster, and `nbd` only opens volumes that are granted to it
+    /// The user's role: `admin` administers the cluster, and `nbd` only opens volumes that are granted to it
     /// [default: admin, or with --replace the user's present role]
     #[arg(long, value_parser = ["admin", "nbd"])]
     role: Option<String>,

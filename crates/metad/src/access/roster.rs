@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 use tonic::Status;
 
-/// What the local state says about a certificate.
+/// A certificate's status according to the local state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Standing {
     /// Its key is on record for its holder.

@@ -27,7 +27,7 @@ pub fn shutting_down(_: ShuttingDown) -> Status {
     Status::unavailable("metad is shutting down")
 }
 
-/// What the sender of a request claims to be.
+/// The identity that the sender of a request claims.
 #[derive(Clone, Copy)]
 enum Claim {
     Node(NodeId),

@@ -56,7 +56,7 @@ pub struct EnrolledMetad {
     pub key: u128,
 }
 
-/// What a user may do.
+/// The permissions of a user.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Role {
     /// Use the whole admin API.
@@ -68,7 +68,7 @@ pub enum Role {
 /// A person or program with a client certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct User {
-    /// What the user may do.
+    /// The user's permissions.
     pub role: Role,
     /// The key ID of the user's current certificate.
     pub key: u128,

@@ -7,7 +7,7 @@ use std::path::Path;
 
 /// The content of snapshot `v@s` in every release's fixtures, as arguments of `qemu-io`.
 const SNAPSHOT: [&str; 2] = ["-P 1 0 4k", "-P 2 1M 128k"];
-/// What was written after the snapshot. The recorded drive has it in its journal.
+/// The data written after the snapshot. The recorded drive has it in its journal.
 const LATER: [&str; 2] = ["-P 3 4k 4k", "-P 4 2M 128k"];
 
 fn commands(verb: &str, ranges: &[&str]) -> Vec<String> {
