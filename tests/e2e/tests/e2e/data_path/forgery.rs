@@ -74,15 +74,18 @@ impl Target {
 
     fn read_snapshot(&self, link: &mut Link) -> Result<Vec<u8>> {
         let (view, range) = (View::At(Generation::FIRST), BlockRange { first: 0, count: 1 });
-        let request = Request::Read { view, range, bypass_cache: false, source_process: None };
-        let mut bytes = Vec::new();
-        frame::encode_request(&mut bytes, &RequestFrame { token: 1, scope: self.scope, request });
-        match link.call(&bytes)? {
-            Message::Reply(ReplyFrame { reply: Reply::ReadDone { payload, .. }, .. }) => {
-                Ok(payload.bytes().to_vec())
+        // The replica is one of the first two that the cluster has created.
+        for incarnation in [1, 2].map(proto::Incarnation) {
+            let request = Request::Read { view, range, bypass_cache: false, source_process: None };
+            let (scope, mut bytes) = (Scope { incarnation, ..self.scope }, Vec::new());
+            frame::encode_request(&mut bytes, &RequestFrame { token: 1, scope, request });
+            if let Message::Reply(ReplyFrame { reply: Reply::ReadDone { payload, .. }, .. }) =
+                link.call(&bytes)?
+            {
+                return Ok(payload.bytes().to_vec());
             }
-            other => bail!("{other:?}"),
         }
+        bail!("n1 refused to read the snapshot")
     }
 }
 

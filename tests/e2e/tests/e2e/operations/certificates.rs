@@ -72,7 +72,9 @@ fn users_survive_a_rotation_only_if_they_were_prepared() -> Result<()> {
             .and_then(|event| event["caller"].as_str())
     };
     assert_eq!(caller("Creating volume v"), Some("user/ann"));
-    assert!(caller("Created snapshot v@s").is_some_and(|caller| caller.contains("@m")), "{events}");
+    // A snapshot that has to wait for its seal is logged twice, and only the request has a caller.
+    let snapshot = caller("Requested snapshot v@s").or(caller("Created snapshot v@s"));
+    assert!(snapshot.is_some_and(|caller| caller.contains("@m")), "{events}");
 
     let mut guest = cluster.start_load("n1", "v", "v.log", "--depth 2")?;
     guest.wait_for_writes(100)?;

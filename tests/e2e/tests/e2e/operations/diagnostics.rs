@@ -107,7 +107,8 @@ fn second_blockd_with_the_same_node_id_is_rejected() -> Result<()> {
 
     // The configuration has relative paths, so the copy must be in a sibling of the original's directory.
     let dir = cluster.dir().join("duplicate");
-    fs::create_dir(&dir)?;
+    fs::create_dir_all(dir.join("state"))?;
+    fs::write(dir.join("state/join-token"), cluster.ctl("cluster token --node-only")?)?;
     let (config, log) = (dir.join("blockd.toml"), cluster.path("duplicate.log"));
     let original = fs::read_to_string(cluster.dir().join("n2/blockd.toml"))?;
     fs::write(&config, original.replace("drives = [\"drive0\"]", "drives = []"))?;

@@ -20,7 +20,6 @@ fn stopping_the_leader_or_a_node_reports_no_missed_heartbeats() -> Result<()> {
     eventually(60, || {
         let status = cluster.json("cluster status")?;
         ensure!(status.uint("metad/leader")? != leader, "metad {leader} still leads");
-        assert_ne!(status["health"], "HEALTH_OK", "the new leader has had no response from the old one");
         ensure!(status.strings("checks", "code")? == ["METAD_DOWN"], "{status}");
         Ok(())
     })?;
@@ -30,6 +29,16 @@ fn stopping_the_leader_or_a_node_reports_no_missed_heartbeats() -> Result<()> {
         ensure!(events == ["Node n2 was stopped"], "{events:?}");
         Ok(())
     })?;
+    cluster.destroy()
+}
+
+#[test]
+fn a_new_leader_reports_its_dead_predecessor_at_once() -> Result<()> {
+    let cluster = Host::shared()?.cluster(3).start()?;
+    let leader = cluster.json("cluster status")?.uint("metad/leader")?;
+    cluster.kill(&format!("m{leader}"))?;
+    let status = eventually(60, || cluster.json("cluster status"))?;
+    assert_ne!(status["health"], "HEALTH_OK", "the new leader has had no response from the old one");
     cluster.destroy()
 }
 
