@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 /// Longer than the second in which Linux sends one "port unreachable" to a host that has used up its burst.
-const TIMEOUT: Duration = Duration::from_millis(1100);
+const TIMEOUT: Duration = Duration::from_millis(1_100);
 const HANDSHAKES: usize = 5;
 /// The largest IP packet. The loopback interface has a larger MTU.
 const PACKET_MAX: u32 = 65_535;
