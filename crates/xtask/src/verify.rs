@@ -1,12 +1,13 @@
 //! `cargo xtask verify`: the README's test command, which CI runs too.
 //!
-//! It must finish within 20 minutes on two cores, and compiling takes most of that time. The workspace is
-//! therefore compiled only once: the simulator and the daemons come from the build of `cargo test`.
+//! It must finish within 30 minutes on two cores, and compiling takes half of that time. The workspace is
+//! therefore compiled only once: the simulator and the daemons come from the same build as the tests. The
+//! end-to-end tests mostly wait, so the checks that only need CPU time run beside them, at the lowest priority.
 
 use anyhow::{Result, ensure};
 use e2e::binaries::{self, cargo};
 use e2e::{Run, prerequisites};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The crates whose state machines the simulator runs. They must not do I/O, read clocks or draw randomness.
 const PURE_CRATES: &[&str] =
@@ -15,36 +16,53 @@ const PURE_CRATES: &[&str] =
 const IMPURE_CRATES: &[&str] =
     &["libc", "io-uring", "tokio", "mio", "rustix", "nix", "rand", "getrandom", "tonic", "redb", "openraft"];
 
+/// A named check.
+type Step<'a> = (&'static str, &'a (dyn Fn() -> Result<()> + Sync));
+
+/// The result of a [`Step`].
+struct Verdict {
+    name: &'static str,
+    duration: Duration,
+    result: Result<()>,
+}
+
 /// Runs all steps, even after one has failed, and prints a summary.
 pub fn run() -> Result<()> {
     prerequisites::install_if_root(&[prerequisites::CLIENTS, prerequisites::FAULT_INJECTION].concat());
     let skip_log = tempfile::NamedTempFile::new()?;
-    // The debug simulator is a third slower than the optimized one, but building that would take longer
-    // still.
-    let simulate = |args| binaries::dev_simulator()?.words(args).run_attached();
-    let steps: [(&str, &dyn Fn() -> Result<()>); 7] = [
+    let start = Instant::now();
+    let mut verdicts = run_steps(&[
         ("formatting", &|| cargo("fmt --all --check").run_attached()),
         ("dependencies of pure crates", &check_purity),
-        ("clippy", &|| cargo("clippy --quiet --all-targets -- -D warnings").run_attached()),
-        ("rustdoc", &|| cargo("doc --quiet --no-deps").env("RUSTDOCFLAGS", "-D warnings").run_attached()),
-        ("tests", &|| {
-            let mut tests = cargo("test --quiet --no-fail-fast");
-            tests.env(prerequisites::SKIP_LOG_VARIABLE, skip_log.path()).run_attached()
-        }),
+        ("build", &|| cargo("build --quiet --all-targets").run_attached()),
+    ]);
+    let bin_dir = binaries::target_dir().join("debug");
+    // The debug simulator is a third slower than the optimized one, but building that would take longer
+    // still.
+    let simulate = |args| binaries::simulator_in(&bin_dir).words(args).run().map(|text| eprint!("\n{text}"));
+    // The simulator comes first, so that the tests get cargo's lock before clippy does.
+    let background: [Step; 4] = [
         ("simulator: 150 seeds", &|| simulate("--seeds 150")),
         ("simulator: recorded seeds", &|| simulate("--bugs recorded")),
+        ("clippy", &|| cargo("clippy --quiet --all-targets -- -D warnings").run().map(drop)),
+        ("rustdoc", &|| cargo("doc --quiet --no-deps").env("RUSTDOCFLAGS", "-D warnings").run().map(drop)),
     ];
-
-    let (start, mut summary, mut failures) = (Instant::now(), Vec::new(), 0);
-    for (name, step) in steps {
-        eprintln!("== {name}");
-        let step_start = Instant::now();
-        let result = step().inspect_err(|e| eprintln!("error: {e:#}"));
-        failures += u32::from(result.is_err());
-        let verdict = if result.is_ok() { "passed" } else { "FAILED" };
-        summary.push(format!("{name:<30}{:>5} s  {verdict}", step_start.elapsed().as_secs()));
-    }
-    println!("\n{}\n{:<30}{:>5} s", summary.join("\n"), "total", start.elapsed().as_secs());
+    let test = || {
+        let mut tests = cargo("test --quiet --no-fail-fast");
+        // Without this variable, tests would run cargo themselves and wait for clippy to release the lock.
+        tests.env("BLOCKD_BIN_DIR", &bin_dir).env(prerequisites::SKIP_LOG_VARIABLE, skip_log.path());
+        tests.run_attached()
+    };
+    std::thread::scope(|scope| {
+        let background = scope.spawn(|| {
+            // On Linux, the priority belongs to the thread, and its child processes inherit it.
+            let _ = rustix::process::nice(19);
+            run_steps(&background)
+        });
+        verdicts.extend(run_steps(&[("tests", &test)]));
+        verdicts.extend(background.join().expect("steps do not panic"));
+    });
+    print_summary(&verdicts, start.elapsed());
 
     let skipped = std::fs::read_to_string(skip_log.path())?;
     let mut notices: Vec<&str> = skipped.lines().collect();
@@ -54,8 +72,36 @@ pub fn run() -> Result<()> {
     if let Some(packages) = prerequisites::missing_packages(prerequisites::CLIENTS) {
         println!("SKIPPED in all crates: the tests that need `apt-get install {packages}`");
     }
-    ensure!(failures == 0, "{failures} of {} steps failed", steps.len());
+    let failures = verdicts.iter().filter(|verdict| verdict.result.is_err()).count();
+    ensure!(failures == 0, "{failures} of {} steps failed", verdicts.len());
     Ok(())
+}
+
+fn run_steps(steps: &[Step]) -> Vec<Verdict> {
+    let run = |&(name, step): &Step| {
+        eprintln!("== {name}");
+        let start = Instant::now();
+        let result = step();
+        Verdict { name, duration: start.elapsed(), result }
+    };
+    steps.iter().map(run).collect()
+}
+
+fn print_summary(verdicts: &[Verdict], total: Duration) {
+    for Verdict { name, result, .. } in verdicts {
+        if let Err(error) = result {
+            eprintln!("\nerror in {name}: {error:#}");
+        }
+    }
+    println!();
+    for Verdict { name, duration, result } in verdicts {
+        println!(
+            "{name:<30}{:>5} s  {}",
+            duration.as_secs(),
+            if result.is_ok() { "passed" } else { "FAILED" }
+        );
+    }
+    println!("{:<30}{:>5} s", "total", total.as_secs());
 }
 
 fn check_purity() -> Result<()> {

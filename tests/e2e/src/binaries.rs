@@ -71,12 +71,8 @@ pub fn simulator(lto: bool) -> Result<Command> {
     Ok(simulator_in(&build(if lto { "sim-lto" } else { "sim" }, "-p sim")?))
 }
 
-/// Builds the simulator in the `dev` profile and returns a command that runs it.
-pub fn dev_simulator() -> Result<Command> {
-    Ok(simulator_in(&build_like_tests("--bin sim")?))
-}
-
-fn simulator_in(bin_dir: &Path) -> Command {
+/// Returns a command that runs the simulator in `bin_dir`, without building it.
+pub fn simulator_in(bin_dir: &Path) -> Command {
     let mut sim = Command::new(bin_dir.join("sim"));
     // The simulator prints this in the command line that replays a failed seed.
     sim.env("SIM_COMMAND", "cargo xtask sim");
