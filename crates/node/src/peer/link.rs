@@ -127,7 +127,7 @@ impl Link {
     #[cfg(feature = "next-version")]
     pub fn send_next_version(&mut self) {
         if self.is_up()
-            && self.role != Role::Acceptor
+            && !matches!(self.role, Role::Acceptor { .. })
             && !std::mem::replace(&mut self.sent_next_version, true)
         {
             frame::encode_next_version(&mut self.out);
