@@ -61,7 +61,8 @@ pub const ERRORS: &[Entry] = entries! {
     E1103 "Node still has attached volumes"
 
     /// A running node cannot be removed. Stop its blockd, and then remove the node. The command waits up
-    /// to 4 seconds for the node to be marked down. If the setting `node_dead` is longer, run it again.
+    /// to 4 seconds for the node to be marked down. If the setting `node_dead` is longer, run it again. If you
+    /// cannot stop it, lock it out with `blockctl node revoke`.
     E1104 "Node is still running"
 
     /// A drive cannot move between nodes. Return it to its original node, or reformat it with
@@ -557,7 +558,7 @@ pub const ERRORS: &[Entry] = entries! {
     /// and a user with the role `nbd` can only open volumes.
     E2101 "Certificate does not permit the request"
 
-    /// The user was deleted or has a newer certificate, or the node or metad was removed or replaced. A user
+    /// The user was deleted or has a newer certificate, or the host was removed, revoked or replaced. A user
     /// needs `blockctl user create`. A host needs an empty state directory and `blockctl cluster join`.
     E2102 "Certificate was revoked"
 
@@ -575,8 +576,9 @@ pub const ERRORS: &[Entry] = entries! {
     /// `blockctl user create` wrote to `~/.config/blockd`.
     E2105 "No cluster found"
 
-    /// Every daemon must learn of the new authority before the old one is retired. The cluster works normally
-    /// until then. A daemon that is down during `blockctl cluster rotate-ca --force` cannot connect afterwards:
+    /// Every daemon must learn of the new authority before the old one is retired. Meanwhile the daemons keep
+    /// working, but users whose certificates are from the old authority may be locked out: see `blockctl user list`.
+    /// A daemon that is down during `blockctl cluster rotate-ca --force` cannot connect afterwards:
     /// run `blockctl cluster join` with a new token on its host.
     E2106 "Rotation is waiting for daemons"
 

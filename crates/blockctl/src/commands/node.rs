@@ -76,6 +76,16 @@ pub enum Command {
         /// Name or ID of the node.
         node: String,
     },
+    /// Lock a host out of the cluster at once, even if it is running and holds replicas.
+    ///
+    /// Use this for a host that is compromised, and run it on another one. It removes the host's metad, revokes the
+    /// node's certificate and cancels all unused join tokens. The node then counts as failed: its guests lose their
+    /// volumes, and its replicas are rebuilt elsewhere. After reinstalling the host, use `node readmit`.
+    #[command(after_help = examples!("node revoke n3"))]
+    Revoke {
+        /// Name or ID of the node.
+        node: String,
+    },
     /// Remove a node that is drained and stopped, and the metad on its host.
     ///
     /// If that metad was a voter, a standby takes its place. The command also removes a witness.
@@ -109,6 +119,7 @@ impl Command {
             }
             Command::Reset(args) => args.run(context).await,
             Command::Readmit { node } => readmit(context, node).await,
+            Command::Revoke { node } => revoke(context, node).await,
             Command::Remove { node } => remove(context, node).await,
         }
     }
@@ -244,38 +255,78 @@ async fn maintenance(context: &Context, node: Option<String>, on: bool) -> Resul
     Ok(Output::new("node.maintenance/1", to_json(&node), text))
 }
 
+/// The daemons that are enrolled under one name. At least one of them exists.
+struct HostDaemons {
+    name: String,
+    /// A witness has no node, and neither has a host whose removal was interrupted.
+    has_node: bool,
+    metad: Option<u64>,
+}
+
+impl HostDaemons {
+    async fn find(change: &Change, node: &str) -> Result<HostDaemons> {
+        let shown = change.control().call(v1::ShowNodeRequest { node: node.into() }, Rpc::show_node).await;
+        let name = shown.as_ref().map_or(node, |shown| &shown.name).to_owned();
+        let metads = change.control().call(v1::ListMetadsRequest {}, Rpc::list_metads).await?.metads;
+        let metad = metads.iter().find(|metad| metad.name == name).map(|metad| metad.id);
+        let has_node = match shown {
+            Err(ControlError::Refused(_)) if metad.is_some() => false,
+            shown => shown.map(|_| true)?,
+        };
+        Ok(HostDaemons { name, has_node, metad })
+    }
+}
+
+async fn remove_metad(change: &Change, id: u64) -> Result<()> {
+    let Err(error) = change.send(v1::RemoveMetadRequest { id, demote: false }, Rpc::remove_metad).await
+    else {
+        return Ok(());
+    };
+    // A leader that removes itself makes the client repeat the request, possibly after it has taken effect.
+    let listed = change.control().call(v1::ListMetadsRequest {}, Rpc::list_metads).await;
+    if listed.is_ok_and(|listed| listed.metads.iter().all(|metad| metad.id != id)) {
+        Ok(())
+    } else {
+        Err(error)
+    }
+}
+
 async fn remove(context: &Context, node: String) -> Result<Output> {
     let action = format!("remove node {node}");
     let change = context.destructive_change(&action, &node)?;
-    let shown = change.control().call(v1::ShowNodeRequest { node: node.clone() }, Rpc::show_node).await;
-    let name = shown.as_ref().map_or(&node, |shown| &shown.name).clone();
-    let metads = change.control().call(v1::ListMetadsRequest {}, Rpc::list_metads).await?.metads;
-    let metad =
-        metads.iter().find(|m| m.name == name).map(|m| v1::RemoveMetadRequest { id: m.id, demote: false });
-    // A witness has no node, and neither has a host whose removal was interrupted.
-    let has_node = match shown {
-        Err(ControlError::Refused(_)) if metad.is_some() => false,
-        shown => shown.map(|_| true)?,
-    };
-    if let Some(request) = metad {
+    let HostDaemons { name, has_node, metad } = HostDaemons::find(&change, &node).await?;
+    if let Some(id) = metad {
         // Nothing is removed unless both parts can be.
-        Change::new(context.control()?, &action, true).send(request, Rpc::remove_metad).await?;
+        remove_metad(&Change::new(context.control()?, &action, true), id).await?;
     }
     if has_node {
         change.send(v1::RemoveNodeRequest { node, request_id: request_id() }, Rpc::remove_node).await?;
     }
     let mut text = format!("Removed node {name}");
-    if let Some(request) = metad {
-        // A leader that removes itself makes the client repeat the request, possibly after it has taken effect.
-        if let Err(error) = change.send(request, Rpc::remove_metad).await {
-            let listed = change.control().call(v1::ListMetadsRequest {}, Rpc::list_metads).await;
-            if !listed.is_ok_and(|listed| listed.metads.iter().all(|metad| metad.id != request.id)) {
-                return Err(error);
-            }
-        }
+    if let Some(id) = metad {
+        remove_metad(&change, id).await?;
         text += " and its metad\nTo use the host again, run this on it: blockctl node reset";
     }
     Ok(change.report(Output::message("node.remove/1", text)))
+}
+
+async fn revoke(context: &Context, node: String) -> Result<Output> {
+    let change = context.destructive_change(&format!("lock node {node} out of the cluster"), &node)?;
+    let HostDaemons { name, has_node, metad } = HostDaemons::find(&change, &node).await?;
+    let mut text = format!("Revoked {name}");
+    // The metad goes first, because it could create new tokens.
+    if let Some(id) = metad {
+        remove_metad(&change, id).await?;
+        text += "\nIts metad had access to the CA's key. Check `cluster metads`, `node list` and `user list`, \
+                 and then run: blockctl cluster rotate-ca";
+    }
+    match has_node {
+        true => {
+            change.send(v1::RevokeNodeRequest { name, request_id: request_id() }, Rpc::revoke_node).await?
+        }
+        false => change.send(v1::CancelTokensRequest {}, Rpc::cancel_tokens).await?,
+    };
+    Ok(change.report(Output::message("node.revoke/1", text)))
 }
 
 async fn readmit(context: &Context, node: String) -> Result<Output> {

@@ -22,6 +22,8 @@ pub enum Command {
     #[command(visible_alias = "ls", after_help = examples!("user list"))]
     List,
     /// Delete a user. The certificate stops working at once.
+    ///
+    /// Deleting an administrator also cancels all unused join tokens.
     #[command(visible_alias = "rm", after_help = examples!("user delete ann"))]
     Delete {
         /// Name of the user.
@@ -35,11 +37,14 @@ impl Command {
             Command::Create(args) => args.run(context).await,
             Command::List => {
                 let users = context.control()?.call(v1::ListUsersRequest {}, Rpc::list_users).await?.users;
-                let to_json =
-                    |u: &v1::User| json!({"name": u.name, "role": u.role, "expires_ms": u.expires_ms});
+                let to_json = |u: &v1::User| json!({"name": u.name, "role": u.role, "expires_ms": u.expires_ms, "outdated": u.outdated});
                 let json = json!({"users": Value::from_iter(users.iter().map(to_json))});
-                let rows = users.into_iter().map(|user| [user.name, user.role, format_date(user.expires_ms)]);
-                Ok(Output::new("user.list/1", json, table(&["NAME", "ROLE", "EXPIRES"], rows)))
+                let rows = users.into_iter().map(|user| {
+                    let authority =
+                        if user.outdated { "old; needs user create --replace" } else { "current" };
+                    [user.name, user.role, format_date(user.expires_ms), authority.into()]
+                });
+                Ok(Output::new("user.list/1", json, table(&["NAME", "ROLE", "EXPIRES", "CA"], rows)))
             }
             Command::Delete { name } => {
                 let change = context.destructive_change(&format!("delete user {name}"), &name)?;

@@ -384,7 +384,7 @@ impl AdminRefusal {
                 "stop blockd on that host, or give the new host another name".into()
             }
             AdminRefusal::NodeUp { .. } => {
-                "stop blockd on the node, and remove the node once it is marked down".into()
+                "stop blockd on the node, or lock it out with blockctl node revoke, and remove it once it is down".into()
             }
             AdminRefusal::DriveOnOtherNode { .. } => {
                 "return the drive to that node, or reformat it with --force".into()

@@ -87,7 +87,7 @@ pub struct Node {
     /// Data network address, as `host:port`.
     pub address: String,
     /// The key ID of the node's certificate. 0 until a host has enrolled as this node, and
-    /// again after the node was readmitted.
+    /// again after the node was readmitted. A revoked node has an ID that matches no key.
     pub identity: u128,
     /// The newest known blockd process on the node. The number increases with every restart.
     pub process: ProcessNumber,

@@ -101,7 +101,7 @@ fn revoked(subject: &Subject, roster: &Roster) -> Status {
     let text = match subject {
         Subject::Node(id) if roster.nodes.contains_key(id) => [
             &format!("this host is not node {} any more", roster.nodes[id].0),
-            "the node was readmitted, so another host may have taken its place",
+            "the node was revoked or readmitted, so another host may have taken its place",
             "stop this blockd, or empty its state_dir and join again",
         ],
         Subject::Node(_) => {

@@ -110,19 +110,22 @@ impl Issuer {
         let role = role.ok_or_else(|| Status::invalid_argument("the role must be admin or nbd"))?;
         let expires_ms = wall_ms() + ttl_ms.min(TTL_MAX_MS);
         let expires = SystemTime::UNIX_EPOCH + Duration::from_millis(expires_ms);
-        let certificates =
-            self.roster().await?.issue(Subject::User(name.clone()), &public_key, &[], expires)?;
-        let user = User { role, key: pki::key_id(&public_key), expires_ms };
+        let roster = self.roster().await?;
+        let certificates = roster.issue(Subject::User(name.clone()), &public_key, &[], expires)?;
+        let issuer = roster.newest()?.certificate.key_id();
+        let user = User { role, key: pki::key_id(&public_key), issuer, expires_ms };
         self.apply(&request_id, AccessOp::UserCreate { name, user, replace }).await?;
         Ok(certificates)
     }
 
     pub async fn list_users(&self) -> Result<v1::Users, Status> {
         let roster = self.roster().await?;
+        let newest = roster.newest()?.certificate.key_id();
         let users = roster.access.users().iter().map(|(name, user)| v1::User {
             name: name.clone(),
             role: user.role.to_string(),
             expires_ms: user.expires_ms,
+            outdated: user.issuer != newest,
         });
         Ok(v1::Users { users: users.collect() })
     }

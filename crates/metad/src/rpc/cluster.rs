@@ -177,6 +177,10 @@ impl ClusterService for ClusterRpc {
         self.members.issuer.create_token(request.into_inner()).await.map(Response::new)
     }
 
+    async fn cancel_tokens(&self, _: Request<v1::CancelTokensRequest>) -> RpcResult<Done> {
+        self.perform(&[], AdminRequest::Access(AccessOp::TokensCancel)).await
+    }
+
     async fn list_metads(&self, _: Request<v1::ListMetadsRequest>) -> RpcResult<v1::Metads> {
         self.members.issuer.list_metads().await.map(Response::new)
     }
@@ -325,6 +329,11 @@ impl ClusterService for ClusterRpc {
     async fn readmit_node(&self, request: Request<v1::ReadmitNodeRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
         self.perform(&args.request_id, AdminRequest::NodeReadmit { node: args.node }).await
+    }
+
+    async fn revoke_node(&self, request: Request<v1::RevokeNodeRequest>) -> RpcResult<Done> {
+        let v1::RevokeNodeRequest { name, request_id } = request.into_inner();
+        self.perform(&request_id, AdminRequest::Access(AccessOp::NodeRevoke { name })).await
     }
 
     async fn list_versions(&self, _: Request<v1::ListVersionsRequest>) -> RpcResult<v1::Versions> {

@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The token works once. Until then, keep it as secret as a root password: unless it is `--node-only`, the host
 /// that uses it can administer the cluster.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("cluster token", "cluster token --node-only --ttl 10m"))]
+#[command(after_help = examples!("cluster token", "cluster token --node-only --ttl 10m", "cluster token --cancel-all"))]
 pub struct Token {
     /// Time after which the token expires.
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = values::duration)]
@@ -27,10 +27,20 @@ pub struct Token {
     /// Admit only blockd. The host can then store and attach volumes, but not administer the cluster.
     #[arg(long)]
     node_only: bool,
+    /// Create no token, and cancel all that have not been used.
+    #[arg(long, conflicts_with_all = ["ttl", "node_only"])]
+    cancel_all: bool,
 }
 
 impl Token {
     pub async fn run(self, context: &Context) -> Result<Output> {
+        if self.cancel_all {
+            let change = context.change("cancel all unused join tokens")?;
+            change.send(v1::CancelTokensRequest {}, Rpc::cancel_tokens).await?;
+            let done =
+                Output::message("cluster.token.cancel/1", "Cancelled all unused join tokens".to_owned());
+            return Ok(change.report(done));
+        }
         let change = context.change("create a join token")?;
         let request = v1::TokenRequest { ttl_ms: values::millis(self.ttl).max(1), node_only: self.node_only };
         let Some(v1::TokenResponse { token, expires_ms }) = change.send(request, Rpc::token).await? else {
@@ -65,7 +75,7 @@ pub async fn promote(context: &Context, id: u64) -> Result<Output> {
 /// Replace the cluster's certificate authority.
 ///
 /// The daemons get new certificates without interrupting I/O. The certificates of all users stop working, except
-/// those that were created after `--prepare`. If the command is interrupted, run it again.
+/// those that were created after `--prepare`, and unused join tokens are cancelled. If the command is interrupted, run it again.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("cluster rotate-ca --prepare", "cluster rotate-ca"))]
 pub struct RotateCa {
@@ -94,13 +104,21 @@ impl RotateCa {
         for step in &steps[..if self.prepare { 1 } else { steps.len() }] {
             let Some(reached) = self.take(&change, *step).await? else { return Ok(change.preview()) };
             state = reached;
+            if self.force && !state.behind.is_empty() {
+                eprintln!("Continuing without {}", list(&state.behind));
+            }
             // After the last step, running the command again would start another rotation.
             if !state.behind.is_empty() && !self.force && *step != RotationStep::Retire {
+                // An earlier run may have switched, so only a run that merely prepares can promise more.
+                let effect = match self.prepare {
+                    true => "",
+                    false => {
+                        "; the daemons keep working, but users that `user list` shows with the old CA may \
+                              already be locked out"
+                    }
+                };
                 return Err(CliError::new(2106, exit::STATE, "the rotation is waiting for some daemons")
-                    .cause(format!(
-                        "no confirmation from {}; the cluster works as before",
-                        list(&state.behind)
-                    ))
+                    .cause(format!("no confirmation from {}{effect}", list(&state.behind)))
                     .fix("start or remove them and run the command again, or add --force"));
             }
         }

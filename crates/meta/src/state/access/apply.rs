@@ -1,13 +1,13 @@
 //! The handlers of [`AccessOp`], and the attribution of events to their callers.
 
 use super::{
-    Access, AccessEvent, AccessOp, AccessRefusal, Applicant, Enrolled, EnrolledMetad, JoinToken,
-    RotationStep, StoredAuthority, TokenHash, User,
+    Access, AccessEvent, AccessOp, AccessRefusal, Applicant, Enrolled, EnrolledMetad, JoinToken, REVOKED_KEY,
+    Role, RotationStep, StoredAuthority, TokenHash, User,
 };
 use crate::api::admin::AdminResponse;
 use crate::api::answer::Response;
 use crate::api::command::{Command, Op};
-use crate::api::refusal::AdminRefusal;
+use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
@@ -73,6 +73,11 @@ impl MetaState {
                 self.apply_grant(volume, user, Some(*read_only))?
             }
             AccessOp::Revoke { volume, user } => self.apply_grant(volume, user, None)?,
+            AccessOp::NodeRevoke { name } => Some(self.apply_node_revoke(name)?),
+            AccessOp::TokensCancel => {
+                self.access.cancel_tokens();
+                Some(AccessEvent::TokensCancelled)
+            }
             AccessOp::Rotate(step) => self.access.rotate(step),
             AccessOp::Log(event) => Some(event.clone()),
         };
@@ -179,14 +184,31 @@ impl MetaState {
         if replaced && !replace {
             return Err(AccessRefusal::UserExists { name: name.into() }.into());
         }
-        self.access.users.insert(name.into(), user.clone());
+        if self.access.users.insert(name.into(), user.clone()).is_some_and(|old| old.role == Role::Admin) {
+            self.access.cancel_tokens();
+        }
         Ok(AccessEvent::UserCreated { name: name.into(), role: user.role, replaced })
     }
 
     fn apply_user_delete(&mut self, name: &str) -> Result<AccessEvent, AdminRefusal> {
-        self.access.users.remove(name).ok_or_else(|| AccessRefusal::NoUser { name: name.into() })?;
+        let user =
+            self.access.users.remove(name).ok_or_else(|| AccessRefusal::NoUser { name: name.into() })?;
         self.access.grants.remove(name);
+        if user.role == Role::Admin {
+            self.access.cancel_tokens();
+        }
         Ok(AccessEvent::UserDeleted { name: name.into() })
+    }
+
+    fn apply_node_revoke(&mut self, name: &str) -> Result<AccessEvent, AdminRefusal> {
+        let id = self.node_named(name);
+        let Some((id, node)) = id.and_then(|id| Some((id, self.nodes.get_mut(&id)?))) else {
+            return Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: name.into() });
+        };
+        node.identity = REVOKED_KEY;
+        self.mark_dirty(Key::Node(id));
+        self.access.cancel_tokens();
+        Ok(AccessEvent::NodeRevoked { name: name.into() })
     }
 
     /// Names the command's caller in the events after number `last`. A change that has logged no event gets a
@@ -230,6 +252,11 @@ impl MetaState {
 }
 
 impl Access {
+    /// Used tokens stay, so that an enrollment whose response was lost can still be retried.
+    fn cancel_tokens(&mut self) {
+        self.tokens.retain(|_, token| token.used.is_some());
+    }
+
     fn enroll_metad(
         &mut self,
         id: Option<u64>,

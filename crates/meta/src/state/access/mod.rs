@@ -19,6 +19,9 @@ use std::fmt;
 /// The SHA-256 digest of a join token's secret.
 pub type TokenHash = [u8; 32];
 
+/// The key ID on record for a revoked node. Finding a key with this digest is infeasible.
+const REVOKED_KEY: u128 = u128::MAX;
+
 /// A certificate authority. Both parts are in DER encoding.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredAuthority {
@@ -72,6 +75,8 @@ pub struct User {
     pub role: Role,
     /// The key ID of the user's current certificate.
     pub key: u128,
+    /// The key ID of the authority that has issued it.
+    pub issuer: u128,
     /// When that certificate expires, in Unix milliseconds.
     pub expires_ms: u64,
 }
@@ -127,7 +132,7 @@ pub enum AccessOp {
     MetadRemove { id: u64 },
     /// Creates a user, or with `replace` gives an existing one a new certificate and role.
     UserCreate { name: String, user: User, replace: bool },
-    /// Deletes a user.
+    /// Deletes a user. Deleting or replacing an administrator also cancels all unused join tokens.
     UserDelete { name: String },
     /// Advances the rotation of the authority.
     Rotate(RotationStep),
@@ -137,6 +142,11 @@ pub enum AccessOp {
     Grant { volume: String, user: String, read_only: bool },
     /// Removes a user's grant for a volume, if there is one.
     Revoke { volume: String, user: String },
+    /// Revokes the certificate of a node, even a running one, until the node is readmitted. The node keeps its
+    /// drives and replicas. Unused tokens are cancelled, because its host may have created some.
+    NodeRevoke { name: String },
+    /// Cancels all unused join tokens.
+    TokensCancel,
 }
 
 /// The cluster's authorities and the holders of its certificates. It is stored as one row.

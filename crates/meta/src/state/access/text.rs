@@ -26,6 +26,8 @@ pub enum AccessEvent {
     Requested { action: String },
     Granted { volume: String, user: String, read_only: bool },
     Revoked { volume: String, user: String },
+    NodeRevoked { name: String },
+    TokensCancelled,
 }
 
 impl AccessEvent {
@@ -46,6 +48,8 @@ impl AccessEvent {
             AccessEvent::Requested { .. } => "Requested",
             AccessEvent::Granted { .. } => "VolumeGranted",
             AccessEvent::Revoked { .. } => "VolumeRevoked",
+            AccessEvent::NodeRevoked { .. } => "NodeRevoked",
+            AccessEvent::TokensCancelled => "TokensCancelled",
         }
     }
 }
@@ -90,6 +94,8 @@ impl fmt::Display for AccessEvent {
                 )
             }
             AccessEvent::Revoked { volume, user } => write!(f, "Revoked volume {volume} from user {user}"),
+            AccessEvent::NodeRevoked { name } => write!(f, "Revoked the certificate of node {name}"),
+            AccessEvent::TokensCancelled => f.write_str("Cancelled all unused join tokens"),
         }
     }
 }
@@ -142,7 +148,10 @@ impl AccessRefusal {
             AccessRefusal::MetadExists { id, name, address } => (
                 format!("Metad {id} is already enrolled as {name} at {address}"),
                 "each metad needs its own ID, host name and address",
-                format!("if that metad is lost, remove it first: blockctl cluster leave --id {id}"),
+                format!(
+                    "choose another --node-name or --address; or, if this host replaces {name}, first run blockctl \
+                     cluster leave --id {id} and blockctl node readmit {name}"
+                ),
             ),
             AccessRefusal::MetadWasRemoved => (
                 "This metad no longer belongs to the cluster".into(),

@@ -1,7 +1,7 @@
 //! Join tokens, revocation across a restore, the callers of events, and the clock that renewals rely on.
 
 use crate::common::World;
-use meta::access::{AccessOp, Applicant, Enrolled};
+use meta::access::{AccessOp, Applicant, Enrolled, Role, User};
 use meta::{AdminRefusal, AdminResponse, Command, Op};
 use proto::{LogIndex, NodeId, ProcessNumber};
 
@@ -33,6 +33,34 @@ fn a_token_expires_by_either_clock() {
     create_token(&mut world, 3);
     assert_eq!(world.admin(enroll(3, 7, None)), Ok(AdminResponse::Enrolled(Enrolled::Node(NodeId(2)))));
     assert_eq!(world.admin(enroll(3, 8, None)), Err(AdminRefusal::BadToken));
+}
+
+#[test]
+fn unused_tokens_are_cancelled_when_someone_loses_the_right_to_create_them() {
+    let create = |name: &str, role, replace| AccessOp::UserCreate {
+        name: name.into(),
+        user: User { role, key: 1, issuer: 0, expires_ms: 0 },
+        replace,
+    };
+    for (op, cancels) in [
+        (AccessOp::TokensCancel, true),
+        (AccessOp::UserDelete { name: "ann".into() }, true),
+        (create("ann", Role::Nbd, true), true),
+        (AccessOp::NodeRevoke { name: "node-1".into() }, true),
+        (AccessOp::UserDelete { name: "vm".into() }, false),
+        (create("bob", Role::Admin, false), false),
+    ] {
+        let mut world = World::with_nodes(1);
+        world.admin(Op::Access(create("ann", Role::Admin, false))).unwrap();
+        world.admin(Op::Access(create("vm", Role::Nbd, false))).unwrap();
+        create_token(&mut world, 1);
+        world.admin(Op::Access(op.clone())).unwrap();
+        assert_eq!(
+            world.admin(enroll(1, 7, None)).err(),
+            cancels.then_some(AdminRefusal::BadToken),
+            "{op:?}"
+        );
+    }
 }
 
 #[test]

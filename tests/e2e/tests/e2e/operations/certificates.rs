@@ -82,6 +82,11 @@ fn users_survive_a_rotation_only_if_they_were_prepared() -> Result<()> {
     cluster.ctl("cluster rotate-ca --prepare")?;
     cluster.ctl("user create ann --output ann --replace")?;
     as_user(&cluster, "bob", "volume list").run()?;
+    let users = cluster.json("user list")?;
+    assert_eq!(
+        Vec::from_iter(users.list("users")?.iter().map(|user| &user["outdated"])),
+        [false, true, true]
+    );
     as_user(&cluster, "ann", "cluster rotate-ca --yes").run()?;
     for daemon in DAEMONS {
         ensure!(!credential(&cluster, daemon)?.contains(&old), "{daemon} still trusts the old authority");

@@ -294,6 +294,29 @@ fn voters_follow_the_hosts_and_a_removed_host_can_join_again() -> Result<()> {
 }
 
 #[test]
+fn a_running_host_is_locked_out_and_returns_only_after_it_is_readmitted() -> Result<()> {
+    let hosts = Hosts::new(6)?;
+    hosts.init(&format!("--address {}", hosts.ip(1)))?;
+    (2..=3).try_for_each(|host| hosts.join(host, "").map(drop))?;
+    (1..=3).try_for_each(|host| hosts.add_drive(host))?;
+    hosts.ctl(1, "volume create v --size 8MiB")?;
+    hosts.write(3)?;
+    let hoarded = hosts.token(3, "")?;
+
+    hosts.ctl(1, "node revoke h3")?;
+    ensure!(hosts.ctl(3, "cluster token").is_err(), "the revoked host can still administer");
+    hosts.join_with(4, &hoarded, "")?.error_code("E1003")?;
+    e2e::wait_until("h3 to be down", 60, || Ok(hosts.ctl(1, "node show h3")?["up"] == false))?;
+    eventually(60, || hosts.write(1))?;
+    ensure!(hosts.check(3).is_err(), "the revoked host can still read");
+
+    hosts.install(3, "node reset")?.success()?;
+    hosts.ctl(1, "node readmit h3")?;
+    hosts.join(3, "")?;
+    hosts.check(3)
+}
+
+#[test]
 fn hosts_follow_a_name_to_its_new_address() -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         return prerequisites::skip("needs root for a private /etc/hosts");
