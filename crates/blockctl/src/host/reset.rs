@@ -6,6 +6,7 @@ use crate::error::{CliError, Result, exit};
 use crate::output::{Output, list, text_if};
 use api::v1;
 use client::control::{Control, ControlError, DEFAULT_TIMEOUT, Rpc};
+use pki::Subject;
 use proto::limits::DRIVE_MIN;
 use serde_json::json;
 use std::io;
@@ -21,8 +22,8 @@ const REMOVED: u32 = 2102;
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("node reset", "node reset --force"))]
 pub struct Reset {
-    /// Reset the host even if it is still a member, or if the cluster cannot be asked. On the last voter, this
-    /// destroys the cluster's metadata.
+    /// Reset the host even if it is still a member, or if the cluster cannot be asked. If it can, the host's metad
+    /// leaves it first, so that the others keep their quorum. On the last voter, this destroys the cluster's metadata.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -45,6 +46,9 @@ impl Reset {
             return Ok(preview);
         }
         let changed = metad.is_configured() || blockd.is_configured();
+        if self.force {
+            leave(&metad).await?;
+        }
         blockd.stop()?;
         metad.stop()?;
         let mut kept = Vec::new();
@@ -82,6 +86,23 @@ async fn check_removed(metad: &Daemon, blockd: &Daemon) -> Result<()> {
         Ok(_) => refuse("this host is still a member of its cluster", remove),
         Err(error) => refuse("cannot verify that this host was removed", "start metad, or add --force")
             .map_err(|refusal| refusal.cause(error.to_string())),
+    }
+}
+
+/// Removes this host's metad from a cluster that is reachable and has another voter.
+async fn leave(metad: &Daemon) -> Result<()> {
+    let Some(Subject::Metad(id)) = metad.credential()?.map(|own| own.identity().subject.clone()) else {
+        return Ok(());
+    };
+    let control = Control::new(vec![metad.admin_socket().display().to_string()], DEFAULT_TIMEOUT)?;
+    let Ok(listed) = control.call(v1::ListMetadsRequest {}, Rpc::list_metads).await else { return Ok(()) };
+    if !listed.metads.iter().any(|other| other.voter && other.id != id) {
+        return Ok(());
+    }
+    match control.call(v1::RemoveMetadRequest { id, demote: false }, Rpc::remove_metad).await {
+        // A leader that removes itself repeats the request with its revoked certificate.
+        Err(ControlError::Refused(detail)) if detail.code == REMOVED => Ok(()),
+        result => Ok(result.map(drop)?),
     }
 }
 

@@ -231,7 +231,12 @@ fn mistakes_are_refused_before_any_change_and_commands_can_be_repeated() -> Resu
         hosts.systemctl(3, &format!("start {daemon}.service"))?;
     }
     init.wait()?.success()?.mentions(&["metad --config"])?;
-    hosts.join_with(2, &hosts.token(3, "")?, "")?.error_code("E2300").map(drop)
+    hosts.join_with(2, &hosts.token(3, "")?, "")?.error_code("E2300")?;
+
+    // Host 1 needs host 2 for its quorum until that has left.
+    hosts.install(2, "node reset --force")?.success()?;
+    assert_eq!(hosts.ctl(1, "cluster metads")?.strings("metads", "name")?, ["h1"]);
+    Ok(())
 }
 
 #[test]
