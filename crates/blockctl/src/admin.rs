@@ -51,7 +51,7 @@ fn connect_error(socket: &Path, error: &(dyn Error + 'static)) -> CliError {
     }
     CliError::new(1908, exit::UNREACHABLE, format!("cannot reach blockd at {}", socket.display()))
         .cause(cause)
-        .fix("start blockd, or give the path of its admin socket with --socket")
+        .fix("start blockd (on a new host: blockctl cluster init or join), or give its admin socket with --socket")
 }
 
 /// Converts the failure of a request to blockd.

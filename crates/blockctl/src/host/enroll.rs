@@ -135,6 +135,12 @@ impl Init {
         host.check_address(&address)?;
         let storage = host.chosen_storage_address().unwrap_or_else(|| address.with_port(DATA_PORT));
         host.check_storage_address(&storage)?;
+        if storage == address {
+            return Err(CliError::usage(
+                "--address and --storage-address need different ports",
+                "omit the ports",
+            ));
+        }
         if let Some(preview) =
             context.preview(&format!("create cluster {name} on {} at {address}", host.name))
         {
@@ -196,9 +202,14 @@ impl Join {
         if let Some(preview) = context.preview(&format!("add {} at {address} to the cluster", host.name)) {
             return Ok(preview);
         }
+        let was_configured = host.metad.is_configured() || host.blockd.is_configured();
         if token.node_only {
             let storage = host.chosen_storage_address().unwrap_or_else(|| address.with_port(DATA_PORT));
-            host.start_node_only(&token, &storage).await?;
+            let joined = host.start_node_only(&token, &storage).await;
+            if joined.is_err() && !was_configured {
+                host.blockd.withdraw();
+            }
+            joined?;
             return host.report("cluster.join/1", host.join_headline(), None, ADD_DRIVES).await;
         }
 
@@ -208,7 +219,11 @@ impl Join {
             is_member || (trusts(host.metad_credential.as_ref(), &token) && host.reaches_its_cluster().await);
         if !is_member {
             let request = v1::JoinRequest { token: token.to_string(), name: host.name.clone() };
-            call_local(&host.metad_socket(), ENROLL_TIMEOUT, request, LocalRpc::join).await?;
+            let joined = call_local(&host.metad_socket(), ENROLL_TIMEOUT, request, LocalRpc::join).await;
+            if joined.is_err() && !was_configured {
+                host.metad.withdraw();
+            }
+            joined?;
             host.changed = true;
         }
         if !witness {

@@ -204,8 +204,17 @@ impl Daemon {
         if self.is_running() { Err(failed().fix("stop it, then run the command again")) } else { Ok(()) }
     }
 
+    /// Stops and unconfigures a daemon that has failed to enroll. Its key stays, so that the token works again even if
+    /// the cluster has accepted it. A failure is ignored, because the caller has a more useful error to report.
+    pub fn withdraw(&self) {
+        if matches!(self.credential(), Ok(None)) && self.stop().is_ok() {
+            let _ = std::fs::remove_file(self.token_file());
+            let _ = self.unconfigure();
+        }
+    }
+
     /// Deletes the configuration file, without which systemd does not start the service.
-    pub fn unconfigure(self) -> Result<()> {
+    pub fn unconfigure(&self) -> Result<()> {
         let removed = if self.is_configured() { std::fs::remove_file(&self.path) } else { Ok(()) };
         removed.map_err(|error| CliError::io(self.path.display(), &error))
     }

@@ -220,6 +220,9 @@ fn mistakes_are_refused_before_any_change_and_commands_can_be_repeated() -> Resu
         assert_eq!(hosts.join_with(2, &token, "")?.success()?.json()?["changed"], changed);
     }
 
+    hosts.join_with(4, &token, "")?.error_code("E1003")?;
+    ensure!(!hosts.path(4, "metad.pid").exists() && !hosts.path(4, "etc/blockd/metad.toml").exists());
+
     // Without systemd, the command waits for the user to start each daemon.
     let mut init =
         hosts.command(3, &format!("blockctl cluster init --address {} --no-systemd --root h3", hosts.ip(3)));
