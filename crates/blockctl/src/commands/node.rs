@@ -43,8 +43,8 @@ pub enum Command {
     /// with 1. Volumes that are attached on the node are listed too, but do not affect the result.
     #[command(after_help = examples!("node ok-to-stop n3"))]
     OkToStop {
-        /// Name or ID of the node.
-        node: String,
+        /// Name or ID of the node, or name of a witness [default: the node whose blockd runs on this host]
+        node: Option<String>,
     },
     /// Keep a node's replicas from being rebuilt while it reboots or is repaired.
     ///
@@ -198,7 +198,8 @@ async fn show(context: &Context, node: String) -> Result<Output> {
     Ok(Output::new("node.show/1", to_json(&node), text))
 }
 
-async fn ok_to_stop(context: &Context, node: String) -> Result<Output> {
+async fn ok_to_stop(context: &Context, node: Option<String>) -> Result<Output> {
+    let node = named_or_local(context, node).await?;
     let check = context.control()?.call(v1::CheckStopRequest { node }, Rpc::check_stop).await?;
     let name = &check.name;
     let mut lines = vec![match (check.ok, check.up) {
@@ -229,8 +230,11 @@ async fn ok_to_stop(context: &Context, node: String) -> Result<Output> {
     Ok(Output::new("node.ok-to-stop/1", json, lines.join("\n")).fail_unless(check.ok))
 }
 
-/// Asks the local blockd for the name of its node.
-async fn local_node(context: &Context) -> Result<String> {
+/// Returns `node`, or else asks the local blockd for the name of its node.
+async fn named_or_local(context: &Context, node: Option<String>) -> Result<String> {
+    if let Some(node) = node {
+        return Ok(node);
+    }
     let channel = admin::connect(context, None, admin::DEFAULT_SOCKET.as_ref()).await;
     let channel = channel.map_err(|error| error.fix("name the node in the command, or start blockd"))?;
     let status = BlockdAdminClient::new(channel).status(v1::BlockdStatusRequest {}).await?;
@@ -238,10 +242,7 @@ async fn local_node(context: &Context) -> Result<String> {
 }
 
 async fn maintenance(context: &Context, node: Option<String>, on: bool) -> Result<Output> {
-    let node = match node {
-        Some(node) => node,
-        None => local_node(context).await?,
-    };
+    let node = named_or_local(context, node).await?;
     let change =
         context.change(&format!("{} the maintenance of node {node}", if on { "start" } else { "end" }))?;
     let request = v1::SetMaintenanceRequest { node, on, request_id: request_id() };

@@ -20,6 +20,7 @@ use api::v1::{self, Done, ErrorDetail};
 use daemon::wall_ms;
 use meta::access::AccessOp;
 use meta::admin::ShrinkOptions;
+use meta::view::StopImpactView;
 use meta::{AdminRefusal, AdminRequest, AdminResponse, Class, ClassChange};
 use proto::{BranchId, ChunkIndex, DriveId, JobId, NodeId, exit};
 use std::time::Duration;
@@ -72,6 +73,27 @@ fn unexpected(response: &AdminResponse) -> Status {
 }
 
 impl ClusterRpc {
+    /// If `name` is a host with a metad and no node, describes it as a node without volumes.
+    async fn witness_impact(&self, name: &str) -> Result<Option<StopImpactView>, Status> {
+        let nodes = match self.execute(&[], AdminRequest::NodeList).await? {
+            AdminResponse::Nodes(nodes) if nodes.iter().any(|node| node.name == name) => return Ok(None),
+            AdminResponse::Nodes(nodes) => nodes,
+            other => return Err(unexpected(&other)),
+        };
+        let in_maintenance = nodes.into_iter().filter(|node| node.maintenance_ms.is_some());
+        let roster = self.driver.roster();
+        Ok(roster.access.metads().values().find(|metad| metad.name == name).map(|metad| StopImpactView {
+            node: NodeId(0),
+            name: name.into(),
+            address: metad.address.clone(),
+            up: true,
+            impacts: Vec::new(),
+            single_copy: Vec::new(),
+            guests: Vec::new(),
+            in_maintenance: in_maintenance.map(|node| (node.name, node.address)).collect(),
+        }))
+    }
+
     /// Confirms leadership, which makes the request linearizable, and executes it. `id` is the request id and
     /// may be empty. A dry run ends here, with a status, if the request would change something.
     async fn execute(&self, id: &[u8], request: AdminRequest) -> Result<AdminResponse, Status> {
@@ -352,13 +374,16 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn check_stop(&self, request: Request<v1::CheckStopRequest>) -> RpcResult<v1::StopCheck> {
-        match self.execute(&[], AdminRequest::NodeOkToStop { node: request.into_inner().node }).await? {
-            AdminResponse::StopImpact(view) => {
-                let metads = self.members.needed_for(&view).await;
-                Ok(Response::new(convert::stop(*view, metads)))
-            }
-            other => Err(unexpected(&other)),
-        }
+        let node = request.into_inner().node;
+        let view = match self.witness_impact(&node).await? {
+            Some(view) => view,
+            None => match self.execute(&[], AdminRequest::NodeOkToStop { node }).await? {
+                AdminResponse::StopImpact(view) => *view,
+                other => return Err(unexpected(&other)),
+            },
+        };
+        let metads = self.members.needed_for(&view).await;
+        Ok(Response::new(convert::stop(view, metads)))
     }
 
     async fn add_drive(&self, request: Request<v1::AddDriveToNodeRequest>) -> RpcResult<Done> {

@@ -255,8 +255,13 @@ fn two_hosts_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
 
     for (lost, survivor) in [(1, 2), (2, 1), (3, 1)] {
         hosts.wait_for(survivor, &[], "h1 h2 h3")?;
+        eventually(60, || hosts.ctl(survivor, "node ok-to-stop h3"))?;
         hosts.systemctl(lost, "kill blockd.service metad.service")?;
         eventually(60, || hosts.write(survivor))?;
+        ensure!(
+            hosts.ctl(survivor, "node ok-to-stop h3").is_ok() == (lost == 3),
+            "wrong answer for the witness"
+        );
         hosts.systemctl(
             lost,
             if lost == 3 { "start metad.service" } else { "start metad.service blockd.service" },
