@@ -66,6 +66,13 @@ pub enum MetadEvent {
         stream: u64,
         update: WatchUpdate,
     },
+    /// A retention list that was sent in `term` arrives late, possibly after its stream has ended.
+    LateList {
+        host: HostIndex,
+        run_id: u64,
+        term: u64,
+        update: WatchUpdate,
+    },
 }
 
 /// The origin of a node's request, to which the response is routed.
@@ -273,6 +280,12 @@ impl World {
                 }
             }
             MetadEvent::Watch { host, run_id } => self.open_watch_stream(host, run_id),
+            // A node reads one stream at a time, so a list from before a restore cannot follow the restored
+            // metad's request for an inventory. That inventory would no longer be true.
+            MetadEvent::LateList { term, .. } if term < self.metad.first_term => {}
+            MetadEvent::LateList { host, run_id, update, .. } => {
+                self.input(host, run_id, Input::Event(Event::Watch(update)));
+            }
             MetadEvent::Push { host, run_id, stream, update } => {
                 let s = self.metad.streams[host];
                 if s.open && s.number == stream && s.run_id == run_id {
@@ -615,8 +628,8 @@ impl World {
         let fault = if roll < 250 { Fault::RetentionListLate } else { Fault::RetentionListDuplicated };
         self.counts.fault(fault);
         let later = self.metad.rng.pick(&[20_000_000, 400_000_000, 3_000_000_000, 12_000_000_000]);
-        let input = Input::Event(Event::Watch(update.clone()));
-        self.queue.push(at + Span(later), Scheduled::Input { host, run_id, input });
+        let event = MetadEvent::LateList { host, run_id, term: self.metad.term, update: update.clone() };
+        self.queue.push(at + Span(later), Scheduled::Metad(event));
         fault == Fault::RetentionListLate
     }
 
