@@ -251,7 +251,7 @@ impl MetaState {
         self.check_not_frozen(branch)?;
         let row = &self.branches[&branch];
         // NBD clients reconnect by name, so a guest would lose its disk or get the name's next owner.
-        if let Some(node) = row.in_use_on(at) {
+        if let Some(node) = row.in_use_on(self.uptime_ms()) {
             return Err(AdminRefusal::InUse {
                 name,
                 node,
