@@ -310,6 +310,7 @@ impl Members {
             return self.readdress(BTreeMap::from([(id, node)])).await;
         }
         dry_run::stop()?;
+        self.check_own_membership().await?;
         let behind =
             || Status::deadline_exceeded("the new metad did not catch up in time and remains a learner");
         let added = tokio::time::timeout(CATCH_UP_TIMEOUT, self.raft.add_learner(id, node, false)).await;
@@ -432,7 +433,22 @@ impl Members {
 
     async fn change(&self, change: ChangeMembers<MetadId, BasicNode>) -> Result<(), Status> {
         dry_run::stop()?;
+        self.check_own_membership().await?;
         self.raft.change_membership(change, false).await.map_err(|e| self.membership_error(e)).map(drop)
+    }
+
+    /// Fails if this metad has removed itself. It then leads for a moment longer, but openraft does not allow it to
+    /// change the members. The metrics cannot tell, because they are published later.
+    async fn check_own_membership(&self) -> Result<(), Status> {
+        let id = self.id;
+        let is_voter = self.raft.with_raft_state(move |state| {
+            state.membership_state.effective().voter_ids().any(|voter| voter == id)
+        });
+        match is_voter.await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(api::error::not_leader(None)),
+            Err(error) => Err(Status::internal(error.to_string())),
+        }
     }
 
     fn membership_error(&self, e: RaftError<MetadId, ClientWriteError<MetadId, BasicNode>>) -> Status {
