@@ -21,7 +21,7 @@ pub enum Release {
 }
 
 /// Returns the cache entry `name`, and first calls `create` unless the entry was completed with the same `recipe`.
-fn cached(name: &str, recipe: &str, create: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
+pub fn cached(name: &str, recipe: &str, create: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
     let cache =
         std::env::var_os("BLOCKD_HOSTS_CACHE").map_or("/var/cache/blockd-hosts".into(), PathBuf::from);
     fs::create_dir_all(&cache).with_context(|| format!("cannot create {}", cache.display()))?;
@@ -47,14 +47,14 @@ pub(crate) fn root_file_system(release: Release) -> Result<PathBuf> {
     cached(suite, HOST_PACKAGES, |dir| {
         prerequisites::require(&["mmdebstrap"])?;
         let options = format!("--quiet --variant=apt --include={HOST_PACKAGES} {suite}");
-        Command::new("mmdebstrap").words(&options).arg(dir).args(debian_mirror()?).run().map(drop)
+        Command::new("mmdebstrap").words(&options).arg(dir).args(mirror("Debian")?).run().map(drop)
     })
 }
 
-/// Returns the Debian mirror that this machine's apt uses. Without one, mmdebstrap falls back to its default.
-fn debian_mirror() -> Result<Option<String>> {
+/// Returns the mirror that this machine's apt uses for the archive `label`, such as `Debian-Security`.
+pub fn mirror(label: &str) -> Result<Option<String>> {
     let mut apt = Command::new("apt-get");
-    let mirrors = apt.args(["indextargets", "--format", "$(REPO_URI)", "Label: Debian"]).run()?;
+    let mirrors = apt.args(["indextargets", "--format", "$(REPO_URI)", &format!("Label: {label}")]).run()?;
     Ok(mirrors.lines().next().map(String::from))
 }
 

@@ -35,7 +35,7 @@ mod host;
 mod lab;
 
 pub use ansible::{Ansible, Play};
-pub use cache::{Release, ansible_program};
+pub use cache::{Release, ansible_program, cached, mirror};
 pub use host::Host;
 pub use lab::Lab;
 

@@ -1,0 +1,66 @@
+//! The files that all guests boot from: a root file system, a kernel and an initial RAM disk.
+
+use anyhow::{Context, Result, ensure};
+use e2e::{Run, prerequisites};
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The packages in the image, besides the essential ones.
+const PACKAGES: &str = "systemd,systemd-sysv,dbus,udev,kmod,fio,e2fsprogs,iproute2,procps,busybox-static";
+const ADD_KERNEL: &str = include_str!("../scripts/add-kernel.sh");
+/// The files that are added to the initial RAM disk for each machine.
+const PROGRAMS: [(&str, &str); 2] =
+    [("init", include_str!("../scripts/init.sh")), ("agent", include_str!("../scripts/agent.sh"))];
+
+/// The directory of the image in the cache. Its files are never modified.
+pub(crate) struct Image(PathBuf);
+
+impl Image {
+    /// Returns the image, and first builds it if it is not in the cache.
+    pub(crate) fn cached() -> Result<Image> {
+        hosts::cached("guest", &format!("{PACKAGES}\n{ADD_KERNEL}"), build).map(Image)
+    }
+
+    pub(crate) fn kernel(&self) -> PathBuf {
+        self.0.join("vmlinuz")
+    }
+
+    /// Returns the raw image of the root file system.
+    pub(crate) fn root(&self) -> PathBuf {
+        self.0.join("root.raw")
+    }
+
+    /// Writes the initial RAM disk to the file `initrd` in `dir`.
+    pub(crate) fn write_initrd(&self, dir: &Path) -> Result<()> {
+        let tree = dir.join("initrd.d");
+        Command::new("cp").arg("-r").arg(self.0.join("initrd")).arg(&tree).run()?;
+        for (name, script) in PROGRAMS {
+            fs::write(tree.join(name), script)?;
+            fs::set_permissions(tree.join(name), fs::Permissions::from_mode(0o755))?;
+        }
+        let pack = "find . | cpio --quiet -o -H newc > ../initrd";
+        Command::new("sh").current_dir(&tree).args(["-c", pack]).run().map(drop)
+    }
+}
+
+fn build(dir: &Path) -> Result<()> {
+    ensure!(rustix::process::geteuid().is_root(), "building the guests' image needs root");
+    prerequisites::require(&["mmdebstrap", "mke2fs", "xz"])?;
+    fs::create_dir(dir)?;
+    let (tree, hook) = (dir.join("root"), dir.join("add-kernel.sh"));
+    fs::write(&hook, ADD_KERNEL)?;
+    let mut mmdebstrap = Command::new("mmdebstrap");
+    mmdebstrap.words(&format!("--variant=essential --architectures=amd64 --include={PACKAGES}"));
+    mmdebstrap.args(["--dpkgopt=force-unsafe-io", "--dpkgopt=path-exclude=/usr/share/locale/*"]);
+    mmdebstrap.arg(format!("--customize-hook=sh '{}' \"$1\"", hook.display())).arg("bookworm").arg(&tree);
+    // Debian 12 has Linux 6.12 only in its security archive.
+    for (label, suite) in [("Debian", "bookworm"), ("Debian-Security", "bookworm-security")] {
+        let mirror = hosts::mirror(label)?.with_context(|| format!("apt has no source labelled {label}"))?;
+        mmdebstrap.arg(format!("deb {mirror} {suite} main"));
+    }
+    mmdebstrap.run()?;
+    Command::new("mke2fs").current_dir(dir).words("-q -t ext4 -d root root.raw 3G").run()?;
+    Command::new("rm").words("-rf --one-file-system").arg(tree).run().map(drop)
+}
