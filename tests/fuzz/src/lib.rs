@@ -1,4 +1,4 @@
-//! Fuzz targets for the code that parses untrusted bytes: peer frames, NBD, streams, drive contents and text.
+//! Fuzz targets for the code that parses untrusted bytes: peer frames, NBD, virtqueues, streams, drives and text.
 //!
 //! A target accepts any input and panics if the code under test panics or breaks a rule, such as a round
 //! trip. `cargo xtask fuzz` searches for such inputs with libFuzzer, using the package in `run/`. The
@@ -9,6 +9,7 @@
 mod drive;
 mod nbd_peers;
 mod text;
+mod virtqueue;
 mod wire;
 
 /// A target's name and entry point. The name is also that of its folder in `corpus/`.
@@ -22,6 +23,7 @@ pub const TARGETS: &[Target] = &[
     ("commands", wire::commands),
     ("nbd-server", nbd_peers::server),
     ("nbd-client", nbd_peers::client),
+    ("virtqueue", virtqueue::run),
     ("superblock", drive::superblock),
     ("journal-entries", drive::entries),
     ("drive", drive::damaged),
