@@ -9,6 +9,7 @@ const FILES: &[&str] = &[
     "blockd/access.proto",
     "blockd/raft.proto",
     "blockd/admin.proto",
+    "blockd/devices.proto",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

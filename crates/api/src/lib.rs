@@ -8,6 +8,7 @@
 //! | `cluster.proto` | blockctl to metad | Cluster, node, drive, volume and snapshot management |
 //! | `access.proto` | blockctl and daemons to metad | Creating or joining a cluster, and renewing certificates |
 //! | `admin.proto` | blockctl to blockd | Status, drives and shutdown of one node |
+//! | `devices.proto` | blockctl and blockd-map to blockd | vhost-user-blk sockets and kernel block devices |
 //! | `node.proto` | blockd to metad | Registration, and `proto::control` messages as opaque bytes |
 //! | `raft.proto` | metad to metad | openraft's messages as opaque bytes |
 //! | `error.proto` | all | Structured errors, see [`error`] |
