@@ -86,7 +86,7 @@ impl Default for Config {
             nbd_socket: "/run/blockd/nbd.sock".into(),
             nbd_tcp: None,
             nbd_clients: DEFAULT_NBD_CLIENTS,
-            nbd_tcp_clients: crate::export::DEFAULT_TCP_CONNECTIONS,
+            nbd_tcp_clients: crate::export::nbd::DEFAULT_TCP_CONNECTIONS,
             encrypt_replication: true,
             admin_socket: "/run/blockd/admin.sock".into(),
             admin_address: None,

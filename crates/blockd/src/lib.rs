@@ -7,7 +7,7 @@
 //! # Threads
 //!
 //! - The **shard** thread runs the data path. It owns the state machine and one io_uring ([`ring`]), through
-//!   which it drives the NBD clients ([`export`]), the connections to other nodes ([`net`]) and the drives.
+//!   which it serves the guests ([`export`]), the connections to other nodes ([`net`]) and the drives.
 //!   It recognizes clients that reconnect by their records ([`clients`]).
 //! - The **handshake** thread ([`net::Handshaker`]) accepts, dials and authenticates TCP connections, and then hands
 //!   them to the shard.
@@ -15,6 +15,7 @@
 //!   metad, the admin API, metrics and signals.
 //! - Short-lived threads find, open and lock drives ([`device`]) and then hand them to the shard.
 //! - One thread per drive executes its discards.
+//! - One thread per connected hypervisor handles its vhost-user messages ([`export::vhost_user`]).
 //!
 //! # Where to start reading
 //!

@@ -24,7 +24,7 @@ The configuration keys are described in docs/reference/configuration.md.";
     name = "blockd",
     version,
     long_version = blockd::long_version(),
-    about = "Run a storage node: store replicas on local drives and serve volumes over NBD",
+    about = "Run a storage node: store replicas on local drives and serve volumes to guests",
     after_help = EXAMPLES,
     args_conflicts_with_subcommands = true
 )]
@@ -59,6 +59,9 @@ fn run() -> anyhow::Result<ExitCode> {
     daemon::abort_on_panic();
     sys::retain_freed_memory();
     let log = logging::start(&config.log, arguments.log_format.unwrap_or(config.log_format));
+    if let Err(error) = daemon::priority::become_io_flusher() {
+        tracing::info!(%error, "without CAP_SYS_RESOURCE, kernel devices can hang when this host is short of memory");
+    }
     let outcome = startup::run(&config, arguments.config, log, |params| node::Node::new(params, sys::now()))?;
     tracing::info!(clean = (outcome == StopOutcome::Clean), "blockd stopped");
     Ok(if outcome == StopOutcome::Clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })

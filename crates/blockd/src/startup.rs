@@ -12,7 +12,7 @@ use crate::control::member::Member;
 use crate::control::metad_client::{CallError, MetadClient};
 use crate::control::search::Search;
 use crate::control::thread::{self, Setup};
-use crate::export::Limits;
+use crate::export::nbd::Limits;
 use crate::net::{Handshaker, listener};
 use crate::ring::Ring;
 use crate::shard::machine::StateMachine;
@@ -118,6 +118,7 @@ pub fn run<C: StateMachine>(
         member: member.clone(),
         info,
         from_shard,
+        vhost_user: state.vhost_user_sockets()?,
         admin_socket: listeners.admin,
         admin_port: listeners.admin_port,
         log,

@@ -5,6 +5,8 @@
 
 use crate::clients::{self, Clients};
 use crate::config::{format_cluster, parse_cluster};
+use crate::control::sockets;
+use crate::export::vhost_user;
 use daemon::files;
 use hex::FromHex;
 use proto::control::health::FileSystemSpace;
@@ -222,6 +224,19 @@ impl StateDir {
         let boot = boot_id().map_err(|source| StateError::Io { path: path.clone(), source })?;
         Clients::load(&self.read(clients::FILE)?.unwrap_or_default(), boot)
             .map_err(|error| StateError::Damaged { path, detail: error.to_string() })
+    }
+
+    /// Returns the settings of the node's vhost-user-blk sockets.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or corrupt.
+    pub fn vhost_user_sockets(&self) -> Result<Vec<vhost_user::Options>, StateError> {
+        let text = self.read(sockets::FILE)?.unwrap_or_default();
+        let parsed: Result<_, _> = text.lines().map(serde_json::from_str).collect();
+        parsed.map_err(|error| StateError::Damaged {
+            path: self.path.join(sockets::FILE),
+            detail: error.to_string(),
+        })
     }
 
     /// Records that a drive has failed and may have lost unflushed writes. `drive` is its id.

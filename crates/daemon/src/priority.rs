@@ -1,9 +1,9 @@
-//! Real-time scheduling for threads that use little CPU but must run promptly.
+//! Scheduling and memory priority of the daemons.
 //!
-//! On a busy machine, every step of Raft waits in the run queue. A command takes about a dozen steps, and a
-//! leader whose heartbeats are late gets replaced. metad therefore runs ahead of ordinary threads, as cluster
-//! membership daemons commonly do. Without `CAP_SYS_NICE` the priority stays unchanged. See
-//! `docs/decisions/0019-metad-priority.md`.
+//! metad uses little CPU but must run promptly. On a busy machine, every step of Raft waits in the run queue. A
+//! command takes about a dozen steps, and a leader whose heartbeats are late gets replaced. metad therefore runs ahead
+//! of ordinary threads, as cluster membership daemons commonly do. Without `CAP_SYS_NICE` the priority stays
+//! unchanged. See `docs/decisions/0019-metad-priority.md`.
 
 use std::io;
 
@@ -34,4 +34,20 @@ pub fn at_normal_priority<T>(work: impl FnOnce() -> T) -> T {
         raise();
     }
     result
+}
+
+/// Tells the kernel that the calling thread, and the threads that it spawns afterwards, serve a block device.
+///
+/// Their allocations then never wait for writeback, which may be waiting for them. This needs `CAP_SYS_RESOURCE`.
+///
+/// # Errors
+/// Fails without that capability.
+pub fn become_io_flusher() -> io::Result<()> {
+    /// From `linux/prctl.h`.
+    const PR_SET_IO_FLUSHER: libc::c_int = 57;
+    let [on, unused]: [libc::c_ulong; 2] = [1, 0];
+    // SAFETY: this option takes only integers.
+    #[expect(unsafe_code, reason = "std does not wrap prctl")]
+    let status = unsafe { libc::prctl(PR_SET_IO_FLUSHER, on, unused, unused, unused) };
+    if status == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

@@ -8,7 +8,8 @@ use crate::sys;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::OwnedFd;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::UnixStream;
 
 /// Identifies the guest behind a connection. `boot` is the kernel's boot id in hexadecimal.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -24,6 +25,9 @@ pub enum ClientId {
     /// A user that connects over TCP. `name` is from its certificate, whose key may be replaced under a running
     /// guest. `address` tells apart hosts that share a certificate, such as the old and the new host of a guest.
     User { name: String, address: IpAddr },
+    /// A kernel block device on this host. `id` is a random number that lasts as long as the device, even if the
+    /// process that manages it is restarted.
+    Mapping { boot: String, id: u64 },
 }
 
 /// Whether a client that is not connected still exists.
@@ -35,13 +39,16 @@ pub(super) enum Presence {
 }
 
 impl ClientId {
-    /// Identifies the process that connected a Unix socket.
+    /// Identifies the kernel device or the process that connected a Unix socket.
     ///
     /// # Errors
     /// Fails if the kernel does not provide the peer's credentials or status.
-    pub fn of_unix_peer(socket: &OwnedFd, boot: &str) -> io::Result<ClientId> {
-        let (pid, uid) = sys::peer_credentials(socket)?;
+    pub fn of_unix_peer(socket: &UnixStream, boot: &str) -> io::Result<ClientId> {
         let boot = boot.to_owned();
+        if let Some(id) = socket.peer_addr()?.as_abstract_name().and_then(mapping_id) {
+            return Ok(ClientId::Mapping { boot, id });
+        }
+        let (pid, uid) = sys::peer_credentials(socket)?;
         Ok(match start_time(pid)? {
             Some(start) => ClientId::Process { boot, pid, start },
             None => ClientId::HiddenProcess { boot, uid, inode: sys::peer_pidfd_inode(socket).unwrap_or(0) },
@@ -56,7 +63,11 @@ impl ClientId {
 
     pub(super) fn presence(&self, current_boot: &str) -> Presence {
         match self {
-            ClientId::Process { boot, .. } | ClientId::HiddenProcess { boot, .. } if boot != current_boot => {
+            ClientId::Process { boot, .. }
+            | ClientId::HiddenProcess { boot, .. }
+            | ClientId::Mapping { boot, .. }
+                if boot != current_boot =>
+            {
                 Presence::Gone
             }
             ClientId::Process { pid, start, .. } => match start_time(*pid) {
@@ -64,9 +75,17 @@ impl ClientId {
                 Ok(_) => Presence::Gone,
                 Err(_) => Presence::Unknown,
             },
+            // A device can wait for any length of time, and its record is removed when it is unmapped.
+            ClientId::Mapping { .. } => Presence::Running,
             ClientId::HiddenProcess { .. } | ClientId::User { .. } => Presence::Unknown,
         }
     }
+}
+
+/// Extracts the id from the address `blockd-mapping-ID-SUFFIX`; see `OpenMapping` in `devices.proto`.
+fn mapping_id(address: &[u8]) -> Option<u64> {
+    let digits = address.strip_prefix(b"blockd-mapping-")?.get(..16)?;
+    u64::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
 }
 
 /// Returns the start time of a process, or `None` if it does not exist or is not visible. The kernel reports a peer
@@ -98,11 +117,10 @@ fn parse_start_time(stat: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::net::UnixStream;
 
     #[test]
     fn reused_process_id_or_another_boot_is_a_different_client() {
-        let socket = OwnedFd::from(UnixStream::pair().unwrap().0);
+        let socket = UnixStream::pair().unwrap().0;
         let own = ClientId::of_unix_peer(&socket, "a").unwrap();
         let ClientId::Process { boot, pid, start } = own.clone() else { panic!("{own:?}") };
         assert_eq!(pid, std::process::id());

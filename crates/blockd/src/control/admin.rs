@@ -10,7 +10,7 @@ use super::{Status, ToShard, health, metrics};
 use crate::tools::format;
 use api::v1::blockd_admin_server::{BlockdAdmin, BlockdAdminServer};
 use api::v1::{
-    AddDriveRequest, AddDriveResponse, BlockdAttaching, BlockdDrive, BlockdPeer, BlockdSession,
+    AddDriveRequest, AddDriveResponse, BlockdAttaching, BlockdDrive, BlockdExport, BlockdPeer, BlockdSession,
     BlockdSessions, BlockdSessionsRequest, BlockdStatus, BlockdStatusRequest, ResyncProgress, SessionKind,
     SessionState, ShutdownRequest, ShutdownResponse,
 };
@@ -127,6 +127,10 @@ impl BlockdAdmin for Admin {
             address: n.address.clone(),
             connected: snapshot.reaches.contains(&n.node),
         });
+        let exports = status.exports.iter().map(|export| BlockdExport {
+            volume: export.volume.clone(),
+            clients: u32::try_from(export.clients).unwrap_or(u32::MAX),
+        });
         let listed = snapshot.nodes.iter().find(|n| n.node == self.member.node);
         let metad = self.member.metad.last_response();
         Ok(Response::new(BlockdStatus {
@@ -144,6 +148,7 @@ impl BlockdAdmin for Admin {
             metad: metad.map(|(address, _)| address).unwrap_or_default(),
             problems: health::problems(&self.member, &status),
             attaching: attaching.collect(),
+            exports: exports.collect(),
         }))
     }
 

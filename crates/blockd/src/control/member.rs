@@ -197,7 +197,7 @@ impl Member {
 
     /// Like [`call`](Self::call), for a lookup in an NBD handshake. It outlasts an election, because a client
     /// does not repeat a failed option but continues without the feature.
-    async fn look_up(&self, request: &MetaRequest) -> MetaResponse {
+    pub(super) async fn look_up(&self, request: &MetaRequest) -> MetaResponse {
         let deadline = tokio::time::Instant::now() + LOOKUP_TIMEOUT;
         loop {
             let response = self.call(request).await;

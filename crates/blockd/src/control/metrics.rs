@@ -77,7 +77,7 @@ fn add_drives(page: &mut Page, drives: &[DriveReport], snapshot: &ClusterSnapsho
 fn add_sessions(page: &mut Page, status: &Status, sessions: &[SessionStatus]) {
     let clients =
         status.exports.iter().map(|e| (vec![("volume", e.volume.clone())], Gauge(e.clients as u64)));
-    page.add_family("blockd_export_connections", "NBD clients connected to a volume", clients);
+    page.add_family("blockd_export_connections", "Clients that have a volume open", clients);
 
     let mut add = |name, help, value: fn(&SessionStatus) -> u64| {
         let series = sessions.iter().map(|s| (vec![("branch", s.branch.0.to_string())], Gauge(value(s))));

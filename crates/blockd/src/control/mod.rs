@@ -6,6 +6,7 @@
 
 pub mod admin;
 mod change_bases;
+mod devices;
 pub mod enrollment;
 mod health;
 pub mod member;
@@ -14,12 +15,14 @@ mod metrics;
 pub mod mount;
 mod refusal;
 pub mod search;
+pub mod sockets;
 pub mod thread;
 mod upkeep;
 
 use crate::device::Drive;
-use crate::export::ConnId;
+use crate::export::Call;
 use crate::export::latency::Latencies;
+use crate::export::nbd::ConnId;
 use crate::net::{NbdClient, Socket};
 use crate::shard::drives::DriveCounts;
 use node::{DriveState, LinkId, PendingAttachment};
@@ -166,6 +169,8 @@ pub enum ToShard {
     },
     /// Stop reporting a drive that failed to mount, because it was removed from the cluster.
     ForgetDrive(DriveId),
+    /// Run a function on the exports.
+    Exports(Call),
     /// Call the function with a status snapshot.
     Status(Box<dyn FnOnce(Status) + Send>),
     /// Shut down cleanly: drain, flush, close the drives and leave the event loop.

@@ -2,10 +2,14 @@
 //! signals.
 
 use super::admin::{self, NodeInfo};
+use super::devices::Devices;
 use super::member::Member;
+use super::sockets::Sockets;
 use super::{ToControl, ToShard};
 use crate::config::Config;
+use crate::export::vhost_user;
 use crate::sys;
+use api::v1::blockd_devices_server::BlockdDevicesServer;
 use daemon::logging::FilterHandle;
 use std::future::Future;
 use std::io;
@@ -29,6 +33,8 @@ pub struct Setup {
     pub info: Arc<NodeInfo>,
     /// Messages from the shard.
     pub from_shard: mpsc::UnboundedReceiver<ToControl>,
+    /// The vhost-user-blk sockets that earlier processes have stored.
+    pub vhost_user: Vec<vhost_user::Options>,
     /// The bound admin socket.
     pub admin_socket: UnixListener,
     /// The bound admin TCP port, if configured.
@@ -53,7 +59,7 @@ pub fn runtime() -> io::Result<tokio::runtime::Runtime> {
 /// Fails if a listening socket cannot be registered with the runtime.
 pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
     runtime.block_on(async move {
-        let Setup { member, info, mut from_shard, admin_socket, admin_port, log, config } = setup;
+        let Setup { member, info, mut from_shard, vhost_user, admin_socket, admin_port, log, config } = setup;
         tokio::spawn(member.clone().registration_loop());
         tokio::spawn(member.clone().watch_loop());
         super::upkeep::spawn(&member);
@@ -62,7 +68,10 @@ pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
             admin_socket,
         )?);
         let server = || Server::builder().accept_http1(true);
-        serve(server().add_routes(admin::routes(&member, &info)).serve_with_incoming(socket));
+        let sockets = Sockets::restore(member.clone(), info.nbd_socket.as_ref(), vhost_user).await;
+        let devices = Devices { member: member.clone(), sockets, nbd_socket: info.nbd_socket.clone() };
+        let routes = admin::routes(&member, &info).add_service(BlockdDevicesServer::new(devices));
+        serve(server().add_routes(routes).serve_with_incoming(socket));
         if let Some(port) = admin_port {
             let port = api::listener::bounded(crate::net::accept::bounded(port)?);
             // The TCP port has no access control, so it serves only the read-only pages.

@@ -4,8 +4,8 @@
 //! the clock either: a request's start and end are the times of the event loop iterations that handled them.
 
 use hdrhistogram::Histogram;
-use nbd::Op;
-use proto::{Span, Time};
+use proto::Span;
+use volume::GuestOp;
 
 /// Upper bounds of the buckets that `/metrics` reports, in microseconds. A final bucket holds the rest.
 pub const BOUNDS: [u64; 15] = [
@@ -37,15 +37,15 @@ impl Kind {
     /// Every kind.
     pub const ALL: [Kind; 5] = [Kind::Read, Kind::Write, Kind::Flush, Kind::Zero, Kind::BlockStatus];
 
-    /// Classifies an NBD request.
+    /// Classifies a request.
     #[must_use]
-    pub fn of(op: &Op) -> Kind {
+    pub fn of(op: &GuestOp) -> Kind {
         match op {
-            Op::Read { .. } => Kind::Read,
-            Op::Write { .. } => Kind::Write,
-            Op::Flush => Kind::Flush,
-            Op::Discard { .. } | Op::WriteZeroes { .. } => Kind::Zero,
-            Op::Map { .. } | Op::Changes { .. } => Kind::BlockStatus,
+            GuestOp::Read { .. } => Kind::Read,
+            GuestOp::Write { .. } => Kind::Write,
+            GuestOp::Flush => Kind::Flush,
+            GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. } => Kind::Zero,
+            GuestOp::Map { .. } | GuestOp::Changes { .. } | GuestOp::Verify { .. } => Kind::BlockStatus,
         }
     }
 
@@ -98,13 +98,6 @@ impl Latencies {
         }
         buckets
     }
-}
-
-/// The kind and the start time of a request in flight.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Timer {
-    pub kind: Kind,
-    pub since: Time,
 }
 
 #[cfg(test)]

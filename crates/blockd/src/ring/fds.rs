@@ -51,7 +51,7 @@ impl Fds {
         Fds { table: uring.submitter().register_files_sparse(REGISTERED_FILES).is_ok(), ..Fds::default() }
     }
 
-    pub(super) fn add(&mut self, uring: &IoUring, fd: OwnedFd) -> Fd {
+    pub(super) fn add(&mut self, uring: &IoUring, fd: OwnedFd, register: bool) -> Fd {
         self.serial = self.serial.wrapping_add(1);
         let raw = fd.as_raw_fd();
         let index = self.entries.insert(Entry {
@@ -63,7 +63,7 @@ impl Fds {
             closing: false,
         });
         let index32 = u32::try_from(index).expect("fewer descriptors than 2^32");
-        if self.table && index32 < REGISTERED_FILES {
+        if register && self.table && index32 < REGISTERED_FILES {
             self.entries[index].registered =
                 uring.submitter().register_files_update(index32, &[raw]).is_ok_and(|n| n == 1);
         }

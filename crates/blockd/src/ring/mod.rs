@@ -15,7 +15,7 @@ mod op;
 mod setup;
 
 pub use fds::Fd;
-pub use op::{Errno, Outcome, Outgoing};
+pub use op::{Errno, Outcome, Outgoing, UblkCommand};
 pub use setup::RingError;
 
 use io_uring::{IoUring, squeue, types};
@@ -112,7 +112,13 @@ impl<T> Ring<T> {
 
     /// Takes ownership of a descriptor and returns its handle.
     pub fn add(&mut self, fd: OwnedFd) -> Fd {
-        self.fds.add(&self.uring, fd)
+        self.fds.add(&self.uring, fd, true)
+    }
+
+    /// Like [`Ring::add`], for a file that must be released as soon as it is closed, or whose operations cannot be
+    /// cancelled. Before Linux 6.13, a registered file is released only after all older operations have ended.
+    pub fn add_unregistered(&mut self, fd: OwnedFd) -> Fd {
+        self.fds.add(&self.uring, fd, false)
     }
 
     /// Makes kernel worker threads start all operations on `fd`, for a file that could otherwise block
@@ -226,9 +232,19 @@ impl<T> Ring<T> {
         self.begin(fd, tag, Operation::Accept);
     }
 
-    /// Queues a single wait for an eventfd.
+    /// Queues a single wait for an eventfd, which may be non-blocking.
     pub fn event(&mut self, fd: Fd, tag: T) {
-        self.begin(fd, tag, Operation::Event { value: vec![0; 8] });
+        self.begin(fd, tag, Operation::Event { value: vec![0; 8], polling: false });
+    }
+
+    /// Queues a command on the character device of a ublk device. Only the kernel can end it early.
+    pub fn ublk(&mut self, fd: Fd, command: UblkCommand, tag: T) {
+        self.begin(fd, tag, Operation::Ublk(command));
+    }
+
+    /// Returns whether the kernel may still access the memory of an operation, or hold a registered file for one.
+    fn must_wait(&self) -> bool {
+        self.ops.iter().any(|(_, pending)| !matches!(pending.operation, Operation::Ublk(_)))
     }
 
     /// Queues a single wait for the peer of a socket to disconnect, without reading from the socket.
@@ -352,13 +368,13 @@ impl<T> Drop for Ring<T> {
             &io_uring::opcode::AsyncCancel2::new(types::CancelBuilder::any().all()).build().user_data(CANCEL),
         );
         let deadline = Instant::now() + TEARDOWN_TIMEOUT;
-        while !self.ops.is_empty() && Instant::now() < deadline {
+        while self.must_wait() && Instant::now() < deadline {
             if self.submit_and_wait(Some(Span::millis(100))).is_err() {
                 break;
             }
             self.done.clear();
         }
-        if !self.ops.is_empty() {
+        if self.must_wait() {
             // Unregistering or closing the files could wait for these operations too.
             std::mem::forget((std::mem::take(&mut self.ops), std::mem::take(&mut self.fds)));
             return;

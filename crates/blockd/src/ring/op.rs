@@ -115,6 +115,30 @@ impl Vector {
     }
 }
 
+/// A command that waits for the next request with this tag on the first queue of a ublk device.
+#[derive(Clone, Copy, Debug)]
+pub struct UblkCommand {
+    /// The tag.
+    pub tag: u16,
+    /// The result of the tag's previous request, if it had one: a number of bytes, or a negated `errno`.
+    pub commit: Option<i32>,
+}
+
+impl UblkCommand {
+    /// Encodes `struct ublksrv_io_cmd`. Its address is always zero, so the command refers to no memory.
+    fn entry(self, fd: types::Fd) -> squeue::Entry {
+        /// `UBLK_U_IO_FETCH_REQ` and `UBLK_U_IO_COMMIT_AND_FETCH_REQ` from `linux/ublk_cmd.h`.
+        const FETCH: u32 = 0xc010_7520;
+        const COMMIT_AND_FETCH: u32 = 0xc010_7521;
+        let mut command = [0; 16];
+        command[2..4].copy_from_slice(&self.tag.to_ne_bytes());
+        command[4..8].copy_from_slice(&self.commit.unwrap_or(0).to_ne_bytes());
+        opcode::UringCmd16::new(fd, if self.commit.is_some() { COMMIT_AND_FETCH } else { FETCH })
+            .cmd(command)
+            .build()
+    }
+}
+
 /// An operation and the memory that it owns. `done` counts the bytes transferred so far.
 pub(super) enum Operation {
     Read {
@@ -148,7 +172,11 @@ pub(super) enum Operation {
     /// Reads the counter of an eventfd.
     Event {
         value: Vec<u8>,
+        /// Whether the operation waits for the eventfd to become readable. Older kernels do not wait in a read of a
+        /// non-blocking file.
+        polling: bool,
     },
+    Ublk(UblkCommand),
     /// Polls for the peer of a socket to disconnect.
     HangUp,
 }
@@ -169,6 +197,8 @@ pub enum Outcome {
     Accepted(Result<OwnedFd, Errno>),
     /// An eventfd was signalled.
     Event,
+    /// A ublk device has a request, or is stopping.
+    Fetched(Result<(), Errno>),
     /// The peer disconnected, or the poll was cancelled.
     HungUp,
 }
@@ -267,7 +297,12 @@ impl Operation {
             Operation::Accept => opcode::Accept::new(fd, std::ptr::null_mut(), std::ptr::null_mut())
                 .flags(libc::SOCK_CLOEXEC)
                 .build(),
-            Operation::Event { value } => {
+            Operation::Ublk(command) => command.entry(fd),
+            Operation::Event { polling: true, .. } => {
+                opcode::PollAdd::new(fd, u32::try_from(libc::POLLIN).expect("poll flags are positive"))
+                    .build()
+            }
+            Operation::Event { value, .. } => {
                 opcode::Read::new(fd, value.as_mut_ptr(), len32(value.len())).build()
             }
             Operation::HangUp => {
@@ -280,6 +315,13 @@ impl Operation {
 
     /// Interprets a completion's `result`. `retry` is false if the descriptor or the ring is being closed.
     pub(super) fn completed(&mut self, result: i32, retry: bool) -> Step {
+        if let Operation::Event { polling, .. } = self
+            && retry
+            && (*polling || -result == libc::EAGAIN)
+        {
+            *polling = !*polling;
+            return Step::Resubmit;
+        }
         if retry && matches!(-result, libc::EINTR | libc::EAGAIN) {
             return Step::Resubmit;
         }
@@ -314,6 +356,7 @@ impl Operation {
                 unsafe { OwnedFd::from_raw_fd(result) }
             }))),
             Operation::Event { .. } => Step::Finished(Outcome::Event),
+            Operation::Ublk(_) => Step::Finished(Outcome::Fetched(transferred.map(drop))),
             Operation::HangUp => Step::Finished(Outcome::HungUp),
         }
     }

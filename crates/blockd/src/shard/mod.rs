@@ -16,7 +16,8 @@ mod notice;
 
 use crate::clients::Clients;
 use crate::control::{Status, ToControl, ToShard};
-use crate::export::{ConnId, Exports, Limits};
+use crate::export::nbd::{ConnId, Limits, Nbd};
+use crate::export::{Context, Exports};
 use crate::net::{Handshaker, Links, SocketOp};
 use crate::ring::{Completion, Errno, Fd, Outcome, Ring};
 use crate::sys;
@@ -58,6 +59,22 @@ pub enum Tag {
     Link(LinkId, SocketOp),
     /// An operation on an NBD connection.
     Guest(ConnId, SocketOp),
+    /// A wait for the notification of a virtqueue.
+    Kick {
+        /// The number of the vhost-user-blk device.
+        device: u64,
+        /// The index of the queue.
+        queue: u8,
+        /// The eventfd, which the queue may have replaced since.
+        kick: Fd,
+    },
+    /// A wait for a request of a ublk device.
+    Ublk {
+        /// The id of the device's mapping.
+        mapping: u64,
+        /// The kernel's tag of the request.
+        tag: u16,
+    },
     /// An accept on the listener with this index.
     Accept(usize),
     /// A wakeup of the mailbox.
@@ -141,8 +158,8 @@ impl<C: StateMachine> Shard<C> {
 
     /// Sets the node name that NBD error messages use, and the limits for NBD clients.
     pub fn configure_exports(&mut self, node: &str, limits: Limits) {
-        self.exports.node = node.into();
-        self.exports.limits = limits;
+        self.exports.hub.node = node.into();
+        self.exports.nbd(&mut self.ring).0.limits = limits;
     }
 
     /// Sets the I/O timeout and the discard policy of the drives that are added from now on.
@@ -152,7 +169,7 @@ impl<C: StateMachine> Shard<C> {
 
     /// Takes over the client records that earlier processes have stored. Call it before [`Shard::run`].
     pub fn restore_clients(&mut self, records: Clients) {
-        self.exports.records = records;
+        self.exports.hub.records = records;
     }
 
     /// Sets the cluster's nodes and the ids of their keys, until metad sends its list.
@@ -276,11 +293,11 @@ impl<C: StateMachine> Shard<C> {
     /// events.
     fn deliver_pending(&mut self, now: Time) -> bool {
         let mut any = false;
-        while let Some(event) = self.pending.pop_front().or_else(|| self.exports.events.pop_front()) {
+        while let Some(event) = self.pending.pop_front().or_else(|| self.exports.hub.events.pop_front()) {
             any = true;
             self.deliver(now, event);
         }
-        for message in self.exports.to_control.drain(..) {
+        for message in self.exports.hub.to_control.drain(..) {
             (self.control)(message);
         }
         any
@@ -294,6 +311,17 @@ impl<C: StateMachine> Shard<C> {
             }
             Tag::Link(link, _) => self.link_completed(now, link, completion.outcome),
             Tag::Guest(id, _) => self.guest_completed(now, id, completion.outcome),
+            Tag::Kick { device, queue, kick } => {
+                let (devices, mut cx) = self.exports.vhost_user(&mut self.ring);
+                devices.kicked(&mut cx, device, queue, kick);
+            }
+            Tag::Ublk { mapping, tag } => {
+                let Outcome::Fetched(result) = completion.outcome else {
+                    unreachable!("the tag is a fetch's")
+                };
+                let (mappings, mut cx) = self.exports.mappings(&mut self.ring);
+                mappings.fetched(&mut cx, mapping, tag, result);
+            }
             Tag::Accept(listener) => self.accepted(now, listener, completion.outcome),
             Tag::Mail => {
                 self.ring.event(self.mail, Tag::Mail);
@@ -333,12 +361,18 @@ impl<C: StateMachine> Shard<C> {
     }
 
     fn guest_completed(&mut self, now: Time, id: ConnId, outcome: Outcome) {
-        match outcome {
-            Outcome::Received(result, buf) => self.exports.received(&mut self.ring, id, result, buf),
-            Outcome::Sent(result, out) => self.exports.sent(&mut self.ring, id, result, out),
-            Outcome::HungUp => self.exports.hung_up(&mut self.ring, id),
+        self.on_nbd(now, |nbd, cx| match outcome {
+            Outcome::Received(result, buf) => nbd.received(cx, id, result, buf),
+            Outcome::Sent(result, out) => nbd.sent(cx, id, result, out),
+            Outcome::HungUp => nbd.hung_up(cx, id),
             _ => unreachable!("no other operation has a guest's tag"),
-        }
+        });
+    }
+
+    /// Calls the NBD front end, and delivers the events that result.
+    fn on_nbd(&mut self, now: Time, action: impl FnOnce(&mut Nbd, &mut Context)) {
+        let (nbd, mut cx) = self.exports.nbd(&mut self.ring);
+        action(nbd, &mut cx);
         self.deliver_pending(now);
     }
 
@@ -356,8 +390,7 @@ impl<C: StateMachine> Shard<C> {
             }
             Ok(socket) => {
                 self.ring.accept(listener.fd, Tag::Accept(index));
-                self.exports.accept_local(&mut self.ring, socket);
-                self.deliver_pending(now);
+                self.on_nbd(now, |nbd, cx| nbd.accept_local(cx, socket));
             }
         }
     }
@@ -365,21 +398,18 @@ impl<C: StateMachine> Shard<C> {
     fn handle_message(&mut self, now: Time, message: ToShard) {
         match message {
             ToShard::Meta { token, response } => self.deliver(now, Event::Meta { token, response }),
-            ToShard::NodeName(name) => self.exports.node = name,
+            ToShard::NodeName(name) => self.exports.hub.node = name,
             ToShard::Watch(WatchUpdate::Access(list)) => {
                 self.links.set_members(&mut self.ring, &list, &mut self.pending);
-                self.exports.set_access(&mut self.ring, list.users);
+                self.on_nbd(now, |nbd, cx| nbd.set_access(cx, list.users));
                 self.handshaker.admit_clients();
-                self.deliver_pending(now);
             }
             ToShard::Watch(update) => self.deliver(now, Event::Watch(update)),
             ToShard::Volumes { query, response } => {
-                self.exports.volumes_resolved(query, response);
-                self.deliver_pending(now);
+                self.on_nbd(now, |nbd, cx| nbd.volumes_resolved(cx, query, response));
             }
             ToShard::ChangeBases { connection, export, response } => {
-                self.exports.change_bases_resolved(connection, &export, response);
-                self.deliver_pending(now);
+                self.on_nbd(now, |nbd, cx| nbd.change_bases_resolved(cx, connection, &export, response));
             }
             ToShard::Accepted { peer, socket } => {
                 self.pending.extend(self.links.accept(&mut self.ring, peer, socket));
@@ -389,9 +419,13 @@ impl<C: StateMachine> Shard<C> {
                 self.pending.extend(self.links.dialled(&mut self.ring, link, socket));
                 self.deliver_pending(now);
             }
-            ToShard::NbdClient(client) => self.exports.accept_remote(&mut self.ring, client),
+            ToShard::NbdClient(client) => self.on_nbd(now, |nbd, cx| nbd.accept_remote(cx, client)),
+            ToShard::Exports(call) => {
+                call(&mut self.exports, &mut self.ring);
+                self.deliver_pending(now);
+            }
             ToShard::ClientsSaved(result) => {
-                self.exports.records_saved(&result);
+                self.exports.records_saved(&mut self.ring, &result);
                 self.deliver_pending(now);
             }
             ToShard::Drive { drive, mount_id, on_mounted } => {
@@ -438,14 +472,20 @@ impl<C: StateMachine> Shard<C> {
                     self.links.close(&mut self.ring, link);
                 }
                 Effect::Meta { token, request } => (self.control)(ToControl::Meta { token, request }),
-                Effect::ExportOpened { export, info } => self.exports.opened(export, info),
-                Effect::ExportRefused { export, error } => self.exports.refused(export, &error),
-                Effect::ExportResized { export, geometry } => self.exports.resized(export, geometry),
-                Effect::ExportContinued { export, point } => self.exports.continued(export, point),
+                Effect::ExportOpened { export, info } => self.exports.opened(&mut self.ring, export, info),
+                Effect::ExportRefused { export, error } => {
+                    self.exports.refused(&mut self.ring, export, error)
+                }
+                Effect::ExportResized { export, geometry } => {
+                    self.exports.resized(&mut self.ring, export, geometry)
+                }
+                Effect::ExportContinued { export, point } => self.exports.hub.continued(export, point),
                 Effect::ExportReconnect { export } => self.exports.reconnect(export),
                 Effect::ExportClosed { export } => self.exports.closed(&mut self.ring, export),
-                Effect::ExportBroken { export } => self.exports.broken(export),
-                Effect::Complete { ticket, result, .. } => self.exports.complete(now, ticket, result),
+                Effect::ExportBroken { export } => self.exports.broken(&mut self.ring, export),
+                Effect::Complete { ticket, result, .. } => {
+                    self.exports.complete(&mut self.ring, now, ticket, result)
+                }
                 Effect::DriveMounted { handle, drive } => {
                     self.drives.mounted(handle, drive).into_iter().for_each(&self.control);
                 }
@@ -463,16 +503,18 @@ impl<C: StateMachine> Shard<C> {
     }
 
     /// Builds the snapshot for the admin API and the metrics.
-    fn status(&self) -> Status {
+    fn status(&mut self) -> Status {
+        let (nbd, _) = self.exports.nbd(&mut self.ring);
+        let (clients, rejected) = (nbd.clients(), nbd.rejected);
         Status {
             drives: self.drives.status(self.machine.drives()),
-            exports: self.exports.status(),
+            exports: self.exports.hub.status(),
             attaching: self.machine.attaching(),
-            clients: self.exports.clients(),
-            rejected: self.exports.rejected,
-            latencies: self.exports.latencies.clone(),
-            in_flight: self.exports.in_flight(),
-            requests: self.exports.requests,
+            clients,
+            rejected,
+            latencies: self.exports.hub.latencies.clone(),
+            in_flight: self.exports.hub.in_flight(),
+            requests: self.exports.hub.requests,
             links: self.links.count(),
             unencrypted_links: self.links.unencrypted(),
             failed_handshakes: self.handshaker.failures() + self.links.refused,

@@ -7,7 +7,7 @@ use crate::tls::node_credential;
 
 use blockd::control::Status;
 use blockd::control::{ToControl, ToShard, VolumeQuery};
-use blockd::export::Limits;
+use blockd::export::nbd::Limits;
 use blockd::export::latency::Kind;
 use blockd::net::{Handshaker, listener};
 use blockd::ring::Ring;

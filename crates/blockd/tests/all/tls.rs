@@ -4,7 +4,7 @@
 use crate::common::{CLUSTER, Guest};
 use crate::shard::{TestShard, start_node};
 use blockd::control::ToShard;
-use blockd::export::Limits;
+use blockd::export::nbd::Limits;
 use client::nbd_client::{Client, Error, Settings};
 use pki::{Authority, Credential, Identity, Key, Subject};
 use proto::access::{AccessList, Grant, UserAccess};

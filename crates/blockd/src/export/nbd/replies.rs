@@ -6,9 +6,8 @@
 //!
 //! Each read only adds to an estimate of the total. The real total is counted when the estimate reaches the limit.
 
-use super::{ConnId, Exports};
-use crate::ring::Ring;
-use crate::shard::Tag;
+use super::{ConnId, Nbd};
+use crate::export::{Context, Requester};
 use nbd::{Op, RequestId};
 use proto::{Span, Time};
 use std::collections::VecDeque;
@@ -58,7 +57,7 @@ pub(super) fn read_bytes(op: &Op) -> usize {
     if let Op::Read { len, .. } = op { *len as usize } else { 0 }
 }
 
-impl Exports {
+impl Nbd {
     /// Returns `op` if it may start now. A read that may exceed the limit is deferred instead.
     pub(super) fn admit_read(&mut self, id: ConnId, request: RequestId, op: Op) -> Option<Op> {
         let len = read_bytes(&op);
@@ -77,7 +76,7 @@ impl Exports {
     }
 
     /// Counts the totals if necessary, enforces the limit, and starts the deferred reads that fit.
-    pub(super) fn start_deferred_reads(&mut self, ring: &mut Ring<Tag>) {
+    pub(super) fn start_deferred_reads(&mut self, cx: &mut Context) {
         let due = self.replies.check_at.take_if(|at| *at <= self.now).is_some();
         for remote in [false, true] {
             let (index, limit) = (usize::from(remote), self.limits.reply_bytes);
@@ -85,17 +84,17 @@ impl Exports {
             if next.is_none() && !due {
                 continue;
             }
-            let mut held = self.held_bytes(remote);
+            let mut held = self.held_bytes(cx, remote);
             if held + next.unwrap_or(0) > limit {
-                self.drop_stalled(ring, remote);
-                held = self.held_bytes(remote);
+                self.drop_stalled(cx, remote);
+                held = self.held_bytes(cx, remote);
             }
             while let Some((id, request, op)) = self.replies.groups[index]
                 .deferred
                 .pop_front_if(|(.., op)| held == 0 || held + read_bytes(op) <= limit)
             {
                 held += read_bytes(&op);
-                self.submit_request(id, request, op);
+                self.submit_request(cx, id, request, op);
             }
             self.replies.groups[index].estimate = held;
             if held > limit || !self.replies.groups[index].deferred.is_empty() {
@@ -104,22 +103,24 @@ impl Exports {
         }
     }
 
-    fn held_bytes(&self, remote: bool) -> usize {
-        let reads = self.tickets.iter().map(|(_, pending)| pending);
-        let reads =
-            reads.filter(|read| read.remote == remote && read.timer.since + READ_STALL_TIMEOUT > self.now);
+    fn held_bytes(&self, cx: &Context, remote: bool) -> usize {
+        let recent = cx.hub.pending().filter(|pending| pending.since + READ_STALL_TIMEOUT > self.now);
+        let reads = recent.filter_map(|pending| match &pending.requester {
+            Requester::Nbd(request) if request.remote == remote => Some(request.read_bytes),
+            _ => None,
+        });
         let connections = self.connections.values().filter(|conn| conn.client.is_remote() == remote);
-        reads.map(|read| read.read_bytes).chain(connections.map(|conn| conn.unsent())).sum()
+        reads.chain(connections.map(|conn| conn.unsent())).sum()
     }
 
-    fn drop_stalled(&mut self, ring: &mut Ring<Tag>, remote: bool) {
+    fn drop_stalled(&mut self, cx: &mut Context, remote: bool) {
         let stalled = self.connections.iter().filter(|(_, conn)| {
             conn.client.is_remote() == remote
                 && conn.blocked_since().is_some_and(|since| since + CLIENT_STALL_TIMEOUT <= self.now)
         });
         for id in stalled.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.log_rejection("it did not read its replies while the memory limit for replies was reached");
-            self.drop_connection(ring, id);
+            self.drop_connection(cx, id);
         }
     }
 }

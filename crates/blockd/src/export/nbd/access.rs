@@ -4,14 +4,13 @@
 //! whether a volume exists. The volume's id is checked afterwards, because the grants may be slightly out of date.
 
 use super::connection::Connection;
-use super::{ConnId, Exports, refuse};
+use super::{ConnId, Nbd, refuse};
 use crate::clients::ClientId;
-use crate::ring::Ring;
-use crate::shard::Tag;
+use crate::export::Context;
 use nbd::{RefusalKind, Refused};
+use proto::VolumeId;
 use proto::access::{Grant, UserAccess};
 use proto::control::{MetaRefusal, MetaResponse};
-use proto::{ExportId, VolumeId};
 
 /// The users and their grants, as metad last sent them.
 #[derive(Default)]
@@ -35,9 +34,9 @@ impl Access {
     }
 }
 
-impl Exports {
+impl Nbd {
     /// Replaces the grants, and disconnects the clients that have lost theirs.
-    pub fn set_access(&mut self, ring: &mut Ring<Tag>, users: Vec<UserAccess>) {
+    pub fn set_access(&mut self, cx: &mut Context, users: Vec<UserAccess>) {
         self.access = Access(users);
         let mut revoked = Vec::new();
         for (id, conn) in &self.connections {
@@ -49,27 +48,30 @@ impl Exports {
                 revoked.push(*id);
             }
         }
-        revoked.into_iter().for_each(|id| self.drop_connection(ring, id));
+        revoked.into_iter().for_each(|id| self.drop_connection(cx, id));
     }
 
     /// Checks that the client may use `export`, a volume or `VOLUME@SNAPSHOT`, and remembers the grant.
-    pub(super) fn check_grant(&mut self, id: ConnId, export: &str) -> Result<(), Refused> {
+    pub(super) fn check_grant(&mut self, cx: &Context, id: ConnId, export: &str) -> Result<(), Refused> {
         let Some(conn) = self.connections.get_mut(&id).filter(|conn| conn.client.is_remote()) else {
             return Ok(());
         };
         let volume = volume_of(export);
         let mut grants = self.access.user(&conn.client, conn.key()).into_iter().flat_map(|user| &user.grants);
         conn.grant = grants.find(|grant| grant.name == volume).cloned();
-        conn.grant.as_ref().map(drop).ok_or_else(|| refusal(&self.node, &conn.client, export))
+        conn.grant.as_ref().map(drop).ok_or_else(|| refusal(&cx.hub.node, &conn.client, export))
     }
 
-    /// Binds the client of `export` to its grant for the volume that was actually opened.
-    pub(super) fn select_grant(&mut self, export: ExportId, volume: VolumeId) {
-        if let Some(conn) =
-            self.exports.get(&export).and_then(|entry| self.connections.get_mut(&entry.client?))
-        {
-            conn.grant = self.access.grant(conn, volume).cloned();
-        }
+    /// Binds a remote client to its grant for the volume that was actually opened.
+    pub(super) fn select_grant(&mut self, cx: &Context, id: ConnId, volume: VolumeId) -> Result<(), Refused> {
+        let Some(conn) = self.connections.get_mut(&id).filter(|conn| conn.client.is_remote()) else {
+            return Ok(());
+        };
+        let name = conn.export.and_then(|export| cx.hub.name(export)).unwrap_or_default();
+        let grant =
+            self.access.grant(conn, volume).ok_or_else(|| refusal(&cx.hub.node, &conn.client, name))?;
+        conn.grant = Some(grant.clone());
+        Ok(())
     }
 
     pub(super) fn may_see(&self, id: ConnId, volume: VolumeId) -> bool {
@@ -95,7 +97,7 @@ fn volume_of(export: &str) -> &str {
 }
 
 /// Builds the refusal for a client that has no grant for `export`.
-pub(super) fn refusal(node: &str, client: &ClientId, export: &str) -> Refused {
+fn refusal(node: &str, client: &ClientId, export: &str) -> Refused {
     let (user, volume) =
         (if let ClientId::User { name, .. } = client { name } else { "" }, volume_of(export));
     let message = format!(

@@ -1,8 +1,9 @@
 //! Conversions between the types of the `nbd` crate and those of `volume`, `node` and metad.
 
 use super::refuse;
+use crate::export::hub::Refusal;
 use nbd::{Errno, Export, ExportListing, Op, ReadPiece, RefusalKind, Refused, RequestId, Server};
-use node::{ExportError, ExportInfo};
+use node::ExportError;
 use proto::control::{MetaRefusal, MetaResponse, VolumeSummary};
 use volume::{GuestData, GuestError, GuestOp, GuestReply};
 
@@ -48,18 +49,13 @@ fn errno(error: GuestError) -> Errno {
     }
 }
 
-pub(super) fn export(info: &ExportInfo) -> Export {
-    Export { size: info.geometry.size, read_only: info.read_only, description: String::new() }
-}
-
-/// Builds the NBD refusal that explains why `volume` cannot be opened on this node.
-pub(super) fn refused(node: &str, volume: &str, error: &ExportError) -> Refused {
+pub(super) fn refused(Refusal { error, message }: Refusal) -> Refused {
     let kind = match error {
-        ExportError::NoSuchVolume | ExportError::NoSuchSnapshot => RefusalKind::Unknown,
-        ExportError::ShuttingDown => RefusalKind::Shutdown,
+        Some(ExportError::NoSuchVolume | ExportError::NoSuchSnapshot) => RefusalKind::Unknown,
+        Some(ExportError::ShuttingDown) => RefusalKind::Shutdown,
         _ => RefusalKind::Policy,
     };
-    refuse(kind, format!("cannot open volume \"{volume}\" on node {node}: {error}"))
+    refuse(kind, message)
 }
 
 fn volumes(response: MetaResponse) -> Result<Vec<VolumeSummary>, ExportError> {
@@ -79,7 +75,7 @@ pub(super) fn list(node: &str, response: MetaResponse) -> Result<Vec<ExportListi
 
 /// Builds the reply to `NBD_OPT_INFO` from metad's description of a volume or snapshot.
 pub(super) fn export_info(node: &str, name: &str, response: MetaResponse) -> Result<Export, Refused> {
-    let refused = |e| refused(node, name, &e);
+    let refused = |error| refused(Refusal::new(node, name, error));
     match response {
         MetaResponse::Snapshot(found) => {
             let size = found.geometry.size;

@@ -8,9 +8,8 @@
 //! **Partial writes.** The buffer for a write is allocated when its header arrives. If such buffers exceed a
 //! node-wide limit, the connections that have been silent for longest are closed.
 
-use super::{ConnId, Exports, Phase};
-use crate::ring::Ring;
-use crate::shard::Tag;
+use super::{ConnId, Nbd};
+use crate::export::Context;
 use nbd::{Op, RequestId};
 use proto::{BranchId, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
@@ -119,36 +118,33 @@ impl Budget {
     }
 }
 
-impl Exports {
+impl Nbd {
     /// Resets the per-iteration limit and starts deferred lookups.
-    pub(super) fn start_deferred_lookups(&mut self) {
+    pub(super) fn start_deferred_lookups(&mut self, cx: &mut Context) {
         self.budget.lookups = 0;
         while self.budget.lookups < LOOKUPS_PER_ITERATION
             && let Some((id, request, op)) = self.budget.next(self.now)
         {
-            self.submit_request(id, request, op);
+            self.submit_request(cx, id, request, op);
         }
     }
 
     /// Returns the accounting key if `op` is a lookup on an open export.
-    pub(super) fn lookup_key(&self, id: ConnId, op: &Op) -> Option<LookupKey> {
+    pub(super) fn lookup_key(&self, cx: &Context, id: ConnId, op: &Op) -> Option<LookupKey> {
         if !matches!(op, Op::Map { .. } | Op::Changes { .. }) {
             return None;
         }
-        let export = self.connections.get(&id)?.export?;
-        match &self.exports.get(&export)?.phase {
-            Phase::Open(info) => Some((info.branch, info.read_only)),
-            // The request will fail without a lookup.
-            Phase::Opening(_) | Phase::Broken => None,
-        }
+        // On a broken export, the request will fail without a lookup.
+        let info = cx.hub.info(self.connections.get(&id)?.export?)?;
+        Some((info.branch, info.read_only))
     }
 
     /// Returns `op` if it may start now. A lookup that exceeds a limit is deferred instead.
     ///
     /// This only checks the limits. The caller must pass `op` to `submit_request`, which charges it, before
     /// admitting another.
-    pub(super) fn admit(&mut self, id: ConnId, request: RequestId, op: Op) -> Option<Op> {
-        let Some(key) = self.lookup_key(id, &op) else { return Some(op) };
+    pub(super) fn admit(&mut self, cx: &Context, id: ConnId, request: RequestId, op: Op) -> Option<Op> {
+        let Some(key) = self.lookup_key(cx, id, &op) else { return Some(op) };
         let busy = |lookups: &Lookups| lookups.free_at() > self.now || !lookups.deferred.is_empty();
         if self.budget.lookups < LOOKUPS_PER_ITERATION && !self.budget.by_key.get(&key).is_some_and(busy) {
             return Some(op);
@@ -162,7 +158,7 @@ impl Exports {
     ///
     /// Closing the connection that has been silent for longest removes stalled clients before merely slow
     /// ones.
-    pub(super) fn account(&mut self, ring: &mut Ring<Tag>, id: ConnId) {
+    pub(super) fn account(&mut self, cx: &mut Context, id: ConnId) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let bytes = connection.server.partial_write_bytes();
         self.budget.partial_write_bytes = self.budget.partial_write_bytes + bytes
@@ -176,7 +172,7 @@ impl Exports {
             self.log_rejection(
                 "it stalled during a write while the memory limit for partial writes was exceeded",
             );
-            self.drop_connection(ring, oldest);
+            self.drop_connection(cx, oldest);
         }
     }
 

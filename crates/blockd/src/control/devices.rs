@@ -1,0 +1,180 @@
+//! The `BlockdDevices` service: vhost-user-blk sockets, and the volumes behind kernel block devices.
+
+use super::member::Member;
+use super::sockets::Sockets;
+use crate::export::mapping::State;
+use crate::export::vhost_user::Options;
+use crate::export::{Exports, Handle};
+use crate::ring::Ring;
+use crate::shard::Tag;
+use api::v1::blockd_devices_server::BlockdDevices;
+use api::v1::{self, ErrorDetail};
+use proto::control::{MetaRefusal, MetaRequest, MetaResponse};
+use proto::exit;
+use std::sync::Arc;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Request, Response, Status};
+
+/// The kernel's `UBLK_MAX_QUEUE_DEPTH`.
+const UBLK_DEPTH_MAX: u16 = 1 << 12;
+
+type Result<T> = std::result::Result<T, Status>;
+
+/// Implements the service.
+pub(super) struct Devices {
+    pub member: Arc<Member>,
+    pub sockets: Sockets,
+    pub nbd_socket: String,
+}
+
+/// Builds a structured error. The codes are explained in `docs/reference/errors.md`.
+pub(super) fn error(code: u32, exit_code: u8, message: String, fix: impl Into<String>) -> Status {
+    let detail =
+        ErrorDetail { code, message, fix: fix.into(), exit_code: exit_code.into(), ..Default::default() };
+    api::error::status(Code::FailedPrecondition, &detail)
+}
+
+/// Runs `function` on the shard.
+pub(super) async fn on_shard<T: Send + 'static>(
+    member: &Member,
+    function: impl FnOnce(&mut Exports, &mut Ring<Tag>) -> T + Send + 'static,
+) -> Result<T> {
+    Handle(member.shard().clone())
+        .call(function)
+        .await
+        .map_err(|_| Status::unavailable("blockd is shutting down"))
+}
+
+impl Devices {
+    /// Checks that a volume or snapshot exists, which also ensures that its name is safe in a path.
+    async fn check_exists(&self, name: &str) -> Result<()> {
+        let (kind, request) = match name.split_once('@') {
+            Some((volume, snapshot)) => {
+                ("snapshot", MetaRequest::Snapshot { volume: volume.into(), snapshot: snapshot.into() })
+            }
+            None => ("volume", MetaRequest::Volumes { name: Some(name.into()) }),
+        };
+        match self.member.look_up(&request).await {
+            MetaResponse::Snapshot(_) => Ok(()),
+            MetaResponse::Volumes(volumes) if volumes.iter().any(|volume| volume.name == name) => Ok(()),
+            MetaResponse::Volumes(_)
+            | MetaResponse::Refused(MetaRefusal::NoSuchVolume | MetaRefusal::NoSuchSnapshot) => {
+                let message = format!("{kind} {name} does not exist");
+                Err(error(1007, exit::NOT_FOUND, message, format!("blockctl {kind} list")))
+            }
+            _ => {
+                let message = format!("cannot look up {kind} {name}: blockd cannot reach a metad leader");
+                Err(error(1900, exit::UNREACHABLE, message, "blockctl cluster status"))
+            }
+        }
+    }
+}
+
+/// Converts the refusal of a mapping, whose first sentence is the problem and whose rest is the remedy.
+fn refusal(text: &str) -> Status {
+    let (message, fix) = text.split_once(". ").unwrap_or((text, "run the command again"));
+    error(2400, exit::STATE, message.into(), fix)
+}
+
+#[tonic::async_trait]
+impl BlockdDevices for Devices {
+    async fn attach_vhost_user(
+        &self,
+        request: Request<v1::AttachVhostUserRequest>,
+    ) -> Result<Response<v1::VhostUserExport>> {
+        let is_dry_run = request.metadata().contains_key(api::dry_run::HEADER);
+        let v1::AttachVhostUserRequest { volume, serial, read_only } = request.into_inner();
+        if serial.len() > virtio::SERIAL_MAX || !serial.bytes().all(|byte| byte.is_ascii_graphic()) {
+            let fix = "use at most 20 printable ASCII characters, without spaces";
+            return Err(error(1920, exit::USAGE, format!("invalid serial number {serial:?}"), fix));
+        }
+        self.check_exists(&volume).await?;
+        let read_only = read_only || volume.contains('@');
+        self.sockets.attach(Options { volume, serial, read_only }, is_dry_run).await.map(Response::new)
+    }
+
+    async fn detach_vhost_user(
+        &self,
+        request: Request<v1::DetachVhostUserRequest>,
+    ) -> Result<Response<v1::DetachVhostUserResponse>> {
+        let is_dry_run = request.metadata().contains_key(api::dry_run::HEADER);
+        let v1::DetachVhostUserRequest { volume, force } = request.into_inner();
+        self.sockets.detach(volume, force, is_dry_run).await?;
+        Ok(Response::new(v1::DetachVhostUserResponse {}))
+    }
+
+    async fn list_vhost_user(
+        &self,
+        _: Request<v1::ListVhostUserRequest>,
+    ) -> Result<Response<v1::VhostUserExports>> {
+        Ok(Response::new(v1::VhostUserExports { exports: self.sockets.list().await? }))
+    }
+
+    type OpenMappingStream = ReceiverStream<Result<v1::MappingState>>;
+
+    async fn open_mapping(
+        &self,
+        request: Request<v1::OpenMappingRequest>,
+    ) -> Result<Response<Self::OpenMappingStream>> {
+        let v1::OpenMappingRequest { id, volume } = request.into_inner();
+        let mut states = on_shard(&self.member, move |exports, ring| {
+            let (mappings, mut cx) = exports.mappings(ring);
+            mappings.open(&mut cx, id, volume)
+        })
+        .await?;
+        let ((sender, receiver), nbd_socket) = (mpsc::channel(1), self.nbd_socket.clone());
+        tokio::spawn(async move {
+            loop {
+                let state = states.borrow_and_update().clone();
+                let message = match state {
+                    State::Opening => None,
+                    State::Open { size, read_only, fenced } => {
+                        let (pid, nbd_socket) = (std::process::id(), nbd_socket.clone());
+                        Some(Ok(v1::MappingState { size, read_only, fenced, pid, nbd_socket }))
+                    }
+                    State::Refused(text) => Some(Err(refusal(&text))),
+                };
+                if let Some(message) = message {
+                    let _ = sender.send(message).await;
+                }
+                tokio::select! {
+                    changed = states.changed() => if changed.is_err() { return },
+                    () = sender.closed() => return,
+                }
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(receiver)))
+    }
+
+    async fn serve_ublk(
+        &self,
+        request: Request<v1::ServeUblkRequest>,
+    ) -> Result<Response<v1::ServeUblkResponse>> {
+        let v1::ServeUblkRequest { id, index, queue_depth } = request.into_inner();
+        let depth = u16::try_from(queue_depth).ok().filter(|depth| (1..=UBLK_DEPTH_MAX).contains(depth));
+        let depth = depth.ok_or_else(|| Status::invalid_argument("the queue depth is out of range"))?;
+        let served = on_shard(&self.member, move |exports, ring| {
+            let (mappings, mut cx) = exports.mappings(ring);
+            mappings.serve_ublk(&mut cx, id, index, depth)
+        });
+        served.await?.map_err(|cause| {
+            let message = format!("blockd cannot serve /dev/ublkc{index}: {cause}");
+            error(2410, exit::for_io(&cause), message, "map the volume with --method nbd")
+        })?;
+        Ok(Response::new(v1::ServeUblkResponse {}))
+    }
+
+    async fn close_mapping(
+        &self,
+        request: Request<v1::CloseMappingRequest>,
+    ) -> Result<Response<v1::CloseMappingResponse>> {
+        let id = request.into_inner().id;
+        on_shard(&self.member, move |exports, ring| {
+            let (mappings, mut cx) = exports.mappings(ring);
+            mappings.close(&mut cx, id);
+        })
+        .await?;
+        Ok(Response::new(v1::CloseMappingResponse {}))
+    }
+}

@@ -1,0 +1,272 @@
+//! The node's vhost-user-blk sockets: their list in the state directory, and their listeners.
+//!
+//! A socket serves one hypervisor at a time, because two guests that share a disk unknowingly destroy its contents.
+
+use super::devices::{error, on_shard};
+use super::member::Member;
+use crate::export::Handle;
+use crate::export::vhost_user::{self, Options, State};
+use crate::net::listener;
+use api::v1::VhostUserExport;
+use proto::exit;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::UnixListener;
+use tokio::sync::{Mutex, watch};
+use tokio::task::JoinHandle;
+use tonic::Status;
+
+/// The file in the state directory that holds the [`Options`] of each socket, as one line of JSON each.
+pub const FILE: &str = "vhost-user";
+/// The longest path of a Unix socket, in bytes.
+const PATH_MAX: usize = 107;
+/// The longest file name of a socket without its extension. It leaves space for the temporary name that binding uses.
+const STEM_MAX: usize = 64;
+/// How long the connection of a hypervisor that has just exited may take to end.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What is happening on a socket.
+#[derive(Default)]
+struct Activity {
+    connection: Option<Arc<UnixStream>>,
+    last_error: String,
+}
+
+struct Socket {
+    options: Options,
+    activity: watch::Sender<Activity>,
+    /// The task that accepts connections, unless the socket could not be bound.
+    listener: Option<JoinHandle<()>>,
+}
+
+/// All sockets of the node.
+pub(super) struct Sockets {
+    member: Arc<Member>,
+    directory: PathBuf,
+    by_volume: Mutex<BTreeMap<String, Socket>>,
+}
+
+/// Returns `name` if it has at most `max` bytes, and otherwise its start followed by its checksum. Guests and
+/// configuration files store the result, so it must never change.
+fn shorten(name: &str, max: usize) -> String {
+    if name.len() <= max {
+        return name.into();
+    }
+    let start: String = name.chars().take(max.saturating_sub(9)).collect();
+    format!("{start}-{:08x}", crc32c::crc32c(name.as_bytes()))
+}
+
+/// Returns whether the socket has no connection, allowing some time for one that is ending.
+async fn becomes_idle(activity: &watch::Sender<Activity>) -> bool {
+    let mut activity = activity.subscribe();
+    let idle = async { activity.wait_for(|activity| activity.connection.is_none()).await.is_ok() };
+    tokio::time::timeout(DISCONNECT_TIMEOUT, idle).await.unwrap_or(false)
+}
+
+impl Sockets {
+    /// Listens on the `stored` sockets, in a directory beside `nbd_socket`. A socket that cannot be bound is reported as
+    /// failed.
+    pub async fn restore(member: Arc<Member>, nbd_socket: &Path, stored: Vec<Options>) -> Sockets {
+        let directory = nbd_socket.with_file_name("vhost-user");
+        let directory = std::path::absolute(&directory).unwrap_or(directory);
+        let mut sockets = Sockets { member, directory, by_volume: Mutex::default() };
+        for options in stored {
+            let mut socket = Socket { options, activity: watch::Sender::default(), listener: None };
+            if let Err(error) = sockets.listen(&mut socket).await {
+                tracing::error!(volume = socket.options.volume, %error, "cannot restore a vhost-user socket");
+                socket.activity.send_modify(|activity| activity.last_error = error.to_string());
+            }
+            sockets.by_volume.get_mut().insert(socket.options.volume.clone(), socket);
+        }
+        sockets
+    }
+
+    fn path(&self, volume: &str) -> PathBuf {
+        let available = PATH_MAX.saturating_sub(self.directory.as_os_str().len() + "/.sock".len());
+        self.directory.join(format!("{}.sock", shorten(volume, available.min(STEM_MAX))))
+    }
+
+    async fn listen(&self, socket: &mut Socket) -> io::Result<()> {
+        let path = self.path(&socket.options.volume);
+        let bound = tokio::task::spawn_blocking(move || listener::unix(&path, 0o660)).await?;
+        let bound = bound.map_err(io::Error::other)?;
+        bound.set_nonblocking(true)?;
+        let (options, activity) = (socket.options.clone(), socket.activity.clone());
+        let shard = Handle(self.member.shard().clone());
+        socket.listener =
+            Some(tokio::spawn(accept(UnixListener::from_std(bound)?, options, activity, shard)));
+        Ok(())
+    }
+
+    async fn save(&self, options: impl Iterator<Item = &Options>) -> Result<(), Status> {
+        let line =
+            |options| serde_json::to_string(options).expect("options are representable in JSON") + "\n";
+        let text: String = options.map(line).collect();
+        self.member.update_state_dir(move |state| state.write(FILE, &text)).await.map_err(|cause| {
+            let fix = "make sure that blockd's state directory is writable and has free space";
+            error(1930, exit::FAILURE, format!("cannot record the vhost-user sockets in {cause}"), fix)
+        })
+    }
+
+    /// Adds a socket, or returns the existing one. An empty serial number selects the default or the existing one.
+    pub async fn attach(&self, mut options: Options, is_dry_run: bool) -> Result<VhostUserExport, Status> {
+        let (mut all, volume) = (self.by_volume.lock().await, options.volume.clone());
+        let existing = all.get(&volume);
+        if options.serial.is_empty() {
+            let default = || shorten(&volume, virtio::SERIAL_MAX);
+            options.serial = existing.map_or_else(default, |socket| socket.options.serial.clone());
+        }
+        if existing.is_some_and(|socket| socket.options != options) {
+            let message = format!("volume {volume} already has a vhost-user socket with other options");
+            return Err(error(
+                2411,
+                exit::CONFLICT,
+                message,
+                format!("first run blockctl volume detach {volume}"),
+            ));
+        }
+        if is_dry_run {
+            return Err(api::dry_run::passed());
+        }
+        if existing.is_none_or(|socket| socket.listener.is_none()) {
+            let others = all.values().map(|socket| &socket.options).filter(|other| other.volume != volume);
+            self.save(others.chain([&options])).await?;
+            let socket = Socket { options, activity: watch::Sender::default(), listener: None };
+            let socket = all.entry(volume.clone()).or_insert(socket);
+            let result = self.listen(socket).await;
+            let cause = result.as_ref().err().map(ToString::to_string).unwrap_or_default();
+            socket.activity.send_modify(|activity| activity.last_error.clone_from(&cause));
+            result.map_err(|_| {
+                let fix =
+                    format!("correct that and run the command again, or run blockctl volume detach {volume}");
+                error(1930, exit::FAILURE, format!("cannot create the socket {cause}"), fix)
+            })?;
+        }
+        Ok(self.describe(&all[&volume], &self.states().await?))
+    }
+
+    /// Removes a socket. With `force`, its hypervisor is disconnected.
+    pub async fn detach(&self, volume: String, force: bool, is_dry_run: bool) -> Result<(), Status> {
+        let mut all = self.by_volume.lock().await;
+        let Some(socket) = all.get(&volume) else {
+            let message = format!("volume {volume} has no vhost-user socket on this node");
+            return Err(error(1007, exit::NOT_FOUND, message, "blockctl volume attach --list"));
+        };
+        if !force && !becomes_idle(&socket.activity).await {
+            let message = format!("a hypervisor is connected to the vhost-user socket of volume {volume}");
+            let fix = "stop the guest or remove its disk; with --force, the guest's requests hang instead";
+            return Err(error(2412, exit::STATE, message, fix));
+        }
+        if is_dry_run {
+            return Err(api::dry_run::passed());
+        }
+        self.save(all.values().map(|socket| &socket.options).filter(|other| other.volume != volume)).await?;
+        let Socket { activity, listener, .. } = all.remove(&volume).expect("the lock is still held");
+        if let Some(listener) = listener {
+            listener.abort();
+            let _ = std::fs::remove_file(self.path(&volume));
+        }
+        // The device goes first, so that the end of its connection does not look as if the guest had closed the disk.
+        on_shard(&self.member, move |exports, ring| {
+            let (devices, mut cx) = exports.vhost_user(ring);
+            devices.revoke(&mut cx, &volume);
+        })
+        .await?;
+        if let Some(connection) = &activity.borrow().connection {
+            let _ = connection.shutdown(Shutdown::Both);
+        }
+        Ok(())
+    }
+
+    pub async fn list(&self) -> Result<Vec<VhostUserExport>, Status> {
+        let states = self.states().await?;
+        Ok(self.by_volume.lock().await.values().map(|socket| self.describe(socket, &states)).collect())
+    }
+
+    async fn states(&self) -> Result<BTreeMap<String, State>, Status> {
+        on_shard(&self.member, |exports, ring| BTreeMap::from_iter(exports.vhost_user(ring).0.states())).await
+    }
+
+    fn describe(&self, socket: &Socket, states: &BTreeMap<String, State>) -> VhostUserExport {
+        let Options { volume, serial, read_only } = socket.options.clone();
+        let last_error = socket.activity.borrow().last_error.clone();
+        let (state, last_error) = match states.get(&volume) {
+            None if socket.listener.is_none() => ("failed", last_error),
+            None => ("listening", last_error),
+            Some(State::Opening) => ("opening", last_error),
+            Some(State::Connected) => ("connected", last_error),
+            Some(State::Fenced) => {
+                ("fenced", "the volume has changed behind the guest, which must be restarted".into())
+            }
+            Some(State::Failed(fault)) => ("failed", format!("the guest must reset the device: {fault}")),
+        };
+        let socket = self.path(&volume).display().to_string();
+        VhostUserExport { volume, socket, serial, read_only, state: state.into(), last_error }
+    }
+}
+
+/// Accepts hypervisors, and starts a thread for each.
+async fn accept(listener: UnixListener, options: Options, activity: watch::Sender<Activity>, shard: Handle) {
+    loop {
+        let started = async {
+            let connection = listener.accept().await?.0.into_std()?;
+            connection.set_nonblocking(false)?;
+            if !becomes_idle(&activity).await {
+                return Err(io::Error::other(
+                    "a second hypervisor was refused while the first was connected",
+                ));
+            }
+            start(Arc::new(connection), &options, &activity, &shard)
+        };
+        if let Err(error) = started.await {
+            report(&options.volume, &activity, error.to_string());
+            tokio::time::sleep(api::listener::ACCEPT_BACKOFF).await;
+        }
+    }
+}
+
+fn start(
+    connection: Arc<UnixStream>,
+    options: &Options,
+    activity: &watch::Sender<Activity>,
+    shard: &Handle,
+) -> io::Result<()> {
+    activity.send_replace(Activity { connection: Some(connection.clone()), last_error: String::new() });
+    let (options, for_thread, shard) = (options.clone(), activity.clone(), shard.clone());
+    let serve = move || {
+        let volume = options.volume.clone();
+        tracing::info!(volume, "hypervisor connected over vhost-user");
+        match vhost_user::serve(&connection, options, &shard) {
+            Ok(()) => tracing::info!(volume, "hypervisor disconnected"),
+            Err(message) => report(&volume, &for_thread, message),
+        }
+        for_thread.send_modify(|activity| activity.connection = None);
+    };
+    let spawned = std::thread::Builder::new().name("vhost-user".into()).spawn(serve);
+    spawned.map(drop).inspect_err(|_| activity.send_modify(|activity| activity.connection = None))
+}
+
+/// Logs a failure and keeps it for `volume attach --list`, because the protocol cannot tell the hypervisor why.
+fn report(volume: &str, activity: &watch::Sender<Activity>, error: String) {
+    tracing::warn!(volume, error, "vhost-user connection closed");
+    activity.send_modify(|activity| activity.last_error = error);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_names_are_shortened_to_distinct_and_stable_ones() {
+        assert_eq!(shorten("vm-100-disk-0", 20), "vm-100-disk-0");
+        // The check value of CRC-32C.
+        assert_eq!(shorten("123456789", 8), "-e3069283");
+        let [a, b] = ["a", "b"].map(|end| shorten(&format!("pvc-0123456789-0123456789-{end}"), 20));
+        assert!(a != b && a.len() == 20 && a.starts_with("pvc-0123456-"), "{a} {b}");
+    }
+}

@@ -1,0 +1,325 @@
+//! What all front ends share: the open exports, the clients' records, the tickets of requests, and the statistics.
+//!
+//! # Invariants
+//!
+//! - Every client has its own export, even if several open the same volume. The state machine therefore learns of
+//!   each disconnect and can drop that client's queued requests.
+//! - A front end learns that an export is ready only once its client's record in [`Clients`] is durable.
+
+use super::latency::{Kind, Latencies};
+use super::{Owner, Requester};
+use crate::clients::{Clients, Disk, Key};
+use crate::control::{ExportStatus, ToControl};
+use node::{Event, ExportError, ExportInfo, ResumePoint};
+use proto::limits::{EXPORT_CREDIT_BYTES, EXPORT_CREDIT_REQUESTS};
+use proto::{ExportId, Geometry, Map, Ticket, Time};
+use slab::Slab;
+use std::collections::{BTreeMap, VecDeque};
+use volume::{GuestOp, GuestRequest};
+
+/// Lifecycle state of an export.
+enum Phase {
+    /// Holds the disk that the client knows, if it is resuming.
+    Opening(Option<Disk>),
+    Open(Box<ExportInfo>),
+    /// The export has failed permanently. Every request gets an error until the client disconnects.
+    Broken,
+}
+
+/// A volume or snapshot that one client has opened or is opening.
+struct Export {
+    key: Key,
+    phase: Phase,
+    /// `None` if the client disconnected during the open. The export is then closed as soon as the open
+    /// completes.
+    owner: Option<Owner>,
+    /// The number of requests in flight, and the bytes that they read or write.
+    in_flight: usize,
+    in_flight_bytes: usize,
+}
+
+/// A guest request that the state machine has not completed yet.
+pub(super) struct Pending {
+    pub export: ExportId,
+    pub requester: Requester,
+    kind: Kind,
+    pub since: Time,
+    /// The length of a read or write, and otherwise 0.
+    bytes: usize,
+}
+
+/// The reason why an export could not be opened.
+pub(super) struct Refusal {
+    /// The state machine's reason, if the refusal came from there.
+    pub error: Option<ExportError>,
+    /// A complete message for the user.
+    pub message: String,
+}
+
+impl Refusal {
+    pub fn new(node: &str, volume: &str, error: ExportError) -> Refusal {
+        Refusal {
+            message: format!("cannot open volume \"{volume}\" on node {node}: {error}"),
+            error: Some(error),
+        }
+    }
+}
+
+/// The outcome of an open, with the client that must learn of it.
+pub(super) type Opened = (Owner, Result<Disk, Refusal>);
+
+/// The state that all front ends share. The shard drains [`Hub::events`] and [`Hub::to_control`].
+#[derive(Default)]
+pub struct Hub {
+    /// The node's name, for error messages.
+    pub node: String,
+    /// The records by which clients are recognized when they reconnect.
+    pub records: Clients,
+    /// Events for the state machine, in order.
+    pub events: VecDeque<Event>,
+    /// Messages for the control thread.
+    pub to_control: Vec<ToControl>,
+    /// Latency histograms of completed requests.
+    pub latencies: Latencies,
+    /// Number of guest requests received.
+    pub requests: u64,
+    /// Time of the current event loop iteration.
+    pub(super) now: Time,
+    /// Whether the node is shutting down.
+    pub(super) draining: bool,
+    exports: Map<ExportId, Export>,
+    next_export: u64,
+    /// Exports that wait until their client's record is durable.
+    unrecorded: Vec<ExportId>,
+    /// Requests in flight. The slab key is the request's ticket.
+    tickets: Slab<Pending>,
+}
+
+/// The calls of the front ends.
+impl Hub {
+    /// Starts to open a volume. Unless this fails, [`FrontEnd::opened`](super::FrontEnd::opened) follows.
+    pub(super) fn open(&mut self, owner: Owner, key: Key) -> Result<ExportId, Refusal> {
+        if self.draining {
+            return Err(Refusal::new(&self.node, &key.volume, ExportError::ShuttingDown));
+        }
+        let export = ExportId(self.next_export);
+        self.next_export += 1;
+        let (known, volume) = (self.records.get(&key), key.volume.clone());
+        self.events.push_back(match known {
+            Some(disk) => Event::ResumeExport { export, volume, from: disk.point },
+            None => Event::OpenExport { export, volume },
+        });
+        let phase = Phase::Opening(known);
+        self.exports
+            .insert(export, Export { key, phase, owner: Some(owner), in_flight: 0, in_flight_bytes: 0 });
+        Ok(export)
+    }
+
+    /// Gives up an export in any phase. `deliberate` means that its client has closed the volume, instead of losing
+    /// its connection. The client's requests in flight still complete.
+    pub(super) fn release(&mut self, export: ExportId, deliberate: bool) {
+        match self.exports.get_mut(&export) {
+            Some(entry) if matches!(entry.phase, Phase::Opening(_)) => entry.owner = None,
+            Some(_) => self.close(export, deliberate),
+            None => {}
+        }
+    }
+
+    /// Assigns a ticket to a request and queues it for the state machine.
+    pub(super) fn submit(&mut self, export: ExportId, requester: Requester, op: GuestOp) {
+        self.requests += 1;
+        let bytes =
+            if let GuestOp::Read { len, .. } | GuestOp::Write { len, .. } = op { len as usize } else { 0 };
+        if let Some(entry) = self.exports.get_mut(&export) {
+            entry.in_flight += 1;
+            entry.in_flight_bytes += bytes;
+        }
+        let pending = Pending { export, requester, kind: Kind::of(&op), since: self.now, bytes };
+        let ticket = Ticket(self.tickets.insert(pending) as u64);
+        self.events.push_back(Event::Guest { export, request: GuestRequest { ticket, op } });
+    }
+
+    /// Returns whether an export may submit another request without exceeding its share of memory.
+    pub(super) fn has_credit(&self, export: ExportId) -> bool {
+        let below = |entry: &Export| {
+            entry.in_flight < EXPORT_CREDIT_REQUESTS && entry.in_flight_bytes < EXPORT_CREDIT_BYTES
+        };
+        self.exports.get(&export).is_some_and(below)
+    }
+
+    /// Returns the name under which an export was opened.
+    pub(super) fn name(&self, export: ExportId) -> Option<&str> {
+        Some(&self.exports.get(&export)?.key.volume)
+    }
+
+    /// Returns the volume behind an export, if that is open and has not failed.
+    pub(super) fn info(&self, export: ExportId) -> Option<&ExportInfo> {
+        if let Phase::Open(info) = &self.exports.get(&export)?.phase { Some(info) } else { None }
+    }
+
+    /// Returns the volumes behind the open exports that were opened as `name`.
+    pub(super) fn opened_as(&self, name: &str) -> impl Iterator<Item = &ExportInfo> {
+        let named = self.exports.iter().filter(move |(_, entry)| entry.key.volume == name);
+        named.filter_map(|(export, _)| self.info(*export))
+    }
+
+    pub(super) fn pending(&self) -> impl Iterator<Item = &Pending> {
+        self.tickets.iter().map(|(_, pending)| pending)
+    }
+}
+
+/// The effects of the state machine. Each returns the client that must be notified, if any.
+impl Hub {
+    pub(super) fn owner(&self, export: ExportId) -> Option<Owner> {
+        self.exports.get(&export)?.owner
+    }
+
+    pub(super) fn opened(&mut self, export: ExportId, info: ExportInfo) -> Option<Opened> {
+        let disk = Disk { point: info.point, size: info.geometry.size, read_only: info.read_only };
+        self.record_client(export, Phase::Open(Box::new(info)), disk)
+    }
+
+    /// Ends the opening phase of an export.
+    fn record_client(&mut self, export: ExportId, phase: Phase, disk: Disk) -> Option<Opened> {
+        let entry = self.exports.get_mut(&export)?;
+        if entry.owner.is_none() {
+            self.close(export, false);
+            return None;
+        }
+        entry.phase = phase;
+        self.records.connect(&entry.key, disk);
+        self.ready_if_recorded(export)
+    }
+
+    fn ready_if_recorded(&mut self, export: ExportId) -> Option<Opened> {
+        let Export { key, phase, owner, .. } = self.exports.get(&export)?;
+        let Some(mut disk) = self.records.get(key).filter(|_| self.records.is_durable(key)) else {
+            self.unrecorded.push(export);
+            return None;
+        };
+        if let Phase::Open(info) = phase {
+            disk = Disk { point: info.point, size: info.geometry.size, read_only: info.read_only };
+        }
+        Some(((*owner)?, Ok(disk)))
+    }
+
+    /// Handles the response to [`ToControl::SaveClients`]. After an error, the clients that are not recorded are
+    /// refused, because the next process would take them for new guests.
+    pub(super) fn records_saved(&mut self, result: &Result<(), String>) -> Vec<Opened> {
+        self.records.finish_save(self.now, result.is_ok());
+        let waiting = std::mem::take(&mut self.unrecorded);
+        let outcome = |export| {
+            let Err(error) = result else { return self.ready_if_recorded(export) };
+            let message = format!(
+                "cannot open volume \"{}\" on node {}: cannot record the client in {error}. Make sure that \
+                 blockd's state directory is writable and has free space",
+                self.name(export)?,
+                self.node
+            );
+            let owner = self.owner(export)?;
+            self.close(export, false);
+            Some((owner, Err(Refusal { error: None, message })))
+        };
+        waiting.into_iter().filter_map(outcome).collect()
+    }
+
+    /// Records that an open export continues in a new session.
+    pub fn continued(&mut self, export: ExportId, point: ResumePoint) {
+        if let Some(entry) = self.exports.get(&export) {
+            self.records.advance(&entry.key, point);
+        }
+    }
+
+    pub(super) fn refused(&mut self, export: ExportId, error: ExportError) -> Option<Opened> {
+        let entry = self.exports.remove(&export)?;
+        tracing::info!(volume = entry.key.volume, %error, "export refused");
+        Some((entry.owner?, Err(Refusal::new(&self.node, &entry.key.volume, error))))
+    }
+
+    pub(super) fn resized(&mut self, export: ExportId, geometry: Geometry) -> Option<Owner> {
+        let entry = self.exports.get_mut(&export)?;
+        if let Phase::Open(info) = &mut entry.phase {
+            info.geometry = geometry;
+        }
+        entry.owner
+    }
+
+    pub(super) fn closed(&mut self, export: ExportId) -> Option<Owner> {
+        let entry = self.remove(export, false)?;
+        tracing::warn!(volume = entry.key.volume, "export closed: this node no longer serves the volume");
+        entry.owner
+    }
+
+    /// Marks an export as failed. If it was still opening, that ends as if it had succeeded: a refused client would
+    /// keep reconnecting, and could never close the volume.
+    pub(super) fn broken(&mut self, export: ExportId) -> Option<Opened> {
+        let entry = self.exports.get_mut(&export)?;
+        tracing::error!(
+            volume = entry.key.volume,
+            client = ?entry.key.client,
+            "export failed: the volume's contents may differ from what the client expects; its requests \
+             fail until it closes the volume or exits"
+        );
+        self.records.advance(&entry.key, ResumePoint::Fenced);
+        match entry.phase {
+            Phase::Opening(Some(disk)) => {
+                self.record_client(export, Phase::Broken, Disk { point: ResumePoint::Fenced, ..disk })
+            }
+            Phase::Opening(None) => unreachable!("a new client has seen no data that could be outdated"),
+            Phase::Open(_) | Phase::Broken => {
+                entry.phase = Phase::Broken;
+                None
+            }
+        }
+    }
+
+    /// Ends the request with this ticket, and records its latency.
+    pub(super) fn complete(&mut self, now: Time, ticket: Ticket) -> Pending {
+        let pending = self.tickets.remove(usize::try_from(ticket.0).expect("a ticket is a slab key"));
+        self.latencies.record(pending.kind, now.since(pending.since));
+        if let Some(entry) = self.exports.get_mut(&pending.export) {
+            entry.in_flight -= 1;
+            entry.in_flight_bytes -= pending.bytes;
+        }
+        pending
+    }
+
+    fn remove(&mut self, export: ExportId, deliberate: bool) -> Option<Export> {
+        let entry = self.exports.remove(&export)?;
+        if !matches!(entry.phase, Phase::Opening(_)) {
+            self.records.disconnect(self.now, &entry.key, deliberate);
+        }
+        Some(entry)
+    }
+
+    fn close(&mut self, export: ExportId, deliberate: bool) {
+        self.remove(export, deliberate);
+        self.events.push_back(Event::CloseExport { export });
+    }
+
+    /// Returns one entry per volume that is open or opening, sorted by name.
+    #[must_use]
+    pub fn status(&self) -> Vec<ExportStatus> {
+        let mut all: BTreeMap<&str, ExportStatus> = BTreeMap::new();
+        for entry in self.exports.values().filter(|entry| !matches!(entry.phase, Phase::Broken)) {
+            let status = all.entry(&entry.key.volume).or_insert_with(|| ExportStatus {
+                volume: entry.key.volume.clone(),
+                branch: None,
+                clients: 0,
+                in_flight: 0,
+            });
+            status.clients += usize::from(entry.owner.is_some());
+            status.in_flight += entry.in_flight;
+            if let Phase::Open(info) = &entry.phase {
+                status.branch = Some(info.branch);
+            }
+        }
+        all.into_values().collect()
+    }
+
+    /// Returns the number of guest requests in flight.
+    #[must_use]
+    pub fn in_flight(&self) -> usize {
+        self.tickets.len()
+    }
+}
