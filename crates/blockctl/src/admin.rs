@@ -4,16 +4,50 @@ use crate::context::Context;
 use crate::error::{CliError, Result, exit};
 use std::error::Error;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 /// The path of the admin socket in blockd's default configuration.
-pub const DEFAULT_SOCKET: &str = "/run/blockd/admin.sock";
+pub const DEFAULT_SOCKET: &str = mapper::DEFAULT_SOCKET;
+
+/// The options that select the blockd on this host, for commands that act on that host only.
+#[derive(clap::Args, Debug)]
+pub struct LocalNode {
+    /// Node of a development cluster, such as n3 [default: n1]
+    #[arg(long)]
+    node: Option<String>,
+    /// Path of blockd's admin socket.
+    #[arg(long, value_name = "PATH", default_value = DEFAULT_SOCKET)]
+    socket: PathBuf,
+}
+
+impl LocalNode {
+    /// Returns the path of the node's admin socket.
+    pub fn admin_socket(&self, context: &Context) -> Result<PathBuf> {
+        if self.node.is_some() && context.dir.is_none() {
+            return Err(CliError::usage(
+                "--node selects a node of a development cluster, and needs --dir",
+                "run the command on that node's host, without --node",
+            ));
+        }
+        let first = (self.socket.as_os_str() == DEFAULT_SOCKET).then_some("n1");
+        socket_of(context, self.node.as_deref().or(first), &self.socket)
+    }
+
+    /// Connects to the node's admin socket.
+    pub async fn connect(&self, context: &Context) -> Result<Channel> {
+        connect_socket(&self.admin_socket(context)?).await
+    }
+}
 
 /// Connects to `node` (such as `n3`) of a development cluster. In any other case, connects to `socket`.
 pub async fn connect(context: &Context, node: Option<&str>, socket: &Path) -> Result<Channel> {
-    let socket = match (context.dev_cluster()?, node) {
+    connect_socket(&socket_of(context, node, socket)?).await
+}
+
+fn socket_of(context: &Context, node: Option<&str>, socket: &Path) -> Result<PathBuf> {
+    Ok(match (context.dev_cluster()?, node) {
         (Some(cluster), Some(node)) => {
             let Some(daemon) = cluster.daemons()?.into_iter().find(|daemon| daemon.to_string() == node)
             else {
@@ -23,8 +57,7 @@ pub async fn connect(context: &Context, node: Option<&str>, socket: &Path) -> Re
             cluster.admin_socket(daemon.number)
         }
         _ => socket.to_owned(),
-    };
-    connect_socket(&socket).await
+    })
 }
 
 /// Connects to the blockd whose admin socket is at `socket`.

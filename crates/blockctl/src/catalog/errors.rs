@@ -611,4 +611,73 @@ pub const ERRORS: &[Entry] = entries! {
     /// `journalctl -u metad -u blockd` gives the reason. Correct it and run the same command again, which
     /// continues where it stopped.
     E2305 "Daemon did not start or stop"
+
+    /// The message gives the reason. A volume can be attached on only one node at a time, and
+    /// `blockctl volume show` names that node.
+    E2400 "Cannot open the volume for a kernel device"
+
+    /// `blockctl volume map --list` shows the devices of this host. `blockctl volume show` tells on which node a
+    /// volume is attached.
+    E2401 "Volume is not mapped"
+
+    /// The cause gives the reason for each method that was tried. Mapping needs root, and one of the kernel modules
+    /// `ublk_drv` and `nbd`, or else `fuse` and `loop`. See `docs/guides/kernel-devices.md`.
+    E2402 "Cannot create the device"
+
+    /// A device is fenced if another guest has used its volume meanwhile, and has failed if it was removed or has
+    /// lost its server. Neither recovers, because the data that this host has cached may be out of date. Unmount
+    /// the device, unmap it, and map it again.
+    E2403 "Device is fenced or has failed"
+
+    /// The device or one of its partitions is mounted, is open in a process, or is part of another device, such as a
+    /// logical volume. The cause names the user. With `--force`, that user gets I/O errors.
+    E2404 "Device is in use"
+
+    /// Before Linux 6.16, a ublk device keeps the size with which it was created. The volume was not changed. Unmap
+    /// it, resize it, and map it again. A device that is mapped with `--method nbd` grows online.
+    E2405 "Device cannot be resized"
+
+    /// The device is still mapped. Its flush failed, or waits for blockd or for a blocked volume. Check
+    /// `blockctl volume map --list` and `blockctl volume show`. `--force` removes the device without a flush.
+    E2406 "Cannot flush the device"
+
+    /// The cause says what `blockd-map` is waiting for, which is usually blockd or a blocked volume. A new mapping is
+    /// withdrawn. An unmap or a resize completes by itself as soon as it can.
+    E2407 "Device did not change in time"
+
+    /// A persistent mapping is an enabled instance of the package's `blockd-map@.service`, with its options in
+    /// `/etc/blockd/map`. It is not available for a development cluster or without systemd.
+    E2408 "Cannot change the persistent mapping"
+
+    /// blockd needs read and write access to the device's `/dev/ublkcN`. Check that its unit has no
+    /// `PrivateDevices=` or `DevicePolicy=`, or use another `--method`.
+    E2410 "blockd cannot serve the ublk device"
+
+    /// A guest relies on its disk's serial number and access mode, so `volume attach` does not change them.
+    /// Stop the guest, run `blockctl volume detach`, and attach the volume again.
+    E2411 "vhost-user socket exists with other options"
+
+    /// Stop the guest, or remove the disk from it. With `--force`, blockd disconnects the hypervisor, which then
+    /// keeps trying to reconnect. The guest continues if you attach the volume again and no other guest has
+    /// used it meanwhile.
+    E2412 "vhost-user socket is in use"
+
+    /// The source of `volume import`, or the snapshot of `volume export`, could not be read. The cause has the
+    /// message of the kernel, the NBD server or QEMU. Formats other than raw need `qemu-img` and `qemu-nbd`, which
+    /// refuse an image that a running guest has open.
+    E2420 "Cannot read the image"
+
+    /// The image has a backing file, an external data file or separate VMDK extents. A crafted image can name any
+    /// file on this host in that way, and so leak it to the guest. If you trust the image, add
+    /// `--allow-backing-files`. If the file is a guest's raw disk that only looks like an image, add
+    /// `--source-format raw`.
+    E2421 "Image refers to other files"
+
+    /// `--size` must be at least the size of the source. For a pipe it must be the exact length of the image,
+    /// because a shorter input could be a broken transfer.
+    E2422 "Image does not match the given size"
+
+    /// `volume export` writes to a new file or to redirected standard output. With `--overwrite`, it also replaces
+    /// a regular file, or the contents of a block device that is large enough and not in use.
+    E2423 "Destination of the image cannot be used"
 };

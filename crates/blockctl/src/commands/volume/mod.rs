@@ -1,7 +1,9 @@
 //! `blockctl volume`. The commands that need only one short request are here, and the others in submodules.
 
+mod attach;
 mod create;
 mod grant;
+mod map;
 mod resize;
 mod salvage;
 mod set;
@@ -34,6 +36,8 @@ pub enum Command {
     Set(set::Set),
     Resize(resize::Resize),
     Rename(Rename),
+    Attach(attach::Attach),
+    Detach(attach::Detach),
     Migrate(Migrate),
     #[command(visible_alias = "rm")]
     Delete(trash::Delete),
@@ -42,6 +46,10 @@ pub enum Command {
     Clone(create::CloneVolume),
     Rollback(create::Rollback),
     Flatten(resize::Flatten),
+    Map(map::Map),
+    Unmap(map::Unmap),
+    Import(crate::transfer::ImportImage),
+    Export(crate::transfer::ExportImage),
     Quota(Quota),
     Grant(grant::Grant),
     Revoke(grant::Revoke),
@@ -62,6 +70,8 @@ impl Command {
             Command::Set(args) => block_on(args.run(context)),
             Command::Resize(args) => block_on(args.run(context)),
             Command::Rename(args) => block_on(args.run(context)),
+            Command::Attach(args) => block_on(args.run(context)),
+            Command::Detach(args) => block_on(args.run(context)),
             Command::Migrate(args) => block_on(args.run(context)),
             Command::Delete(args) => block_on(args.run(context)),
             Command::Restore(args) => block_on(args.run(context)),
@@ -69,6 +79,10 @@ impl Command {
             Command::Clone(args) => block_on(args.run(context)),
             Command::Rollback(args) => block_on(args.run(context)),
             Command::Flatten(args) => block_on(args.run(context)),
+            Command::Map(args) => args.run(context),
+            Command::Unmap(args) => args.run(context),
+            Command::Import(args) => args.run(context),
+            Command::Export(args) => args.run(context),
             Command::Quota(args) => block_on(args.run(context)),
             Command::Grant(args) => block_on(args.run(context)),
             Command::Revoke(args) => block_on(args.run(context)),
