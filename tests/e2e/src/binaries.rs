@@ -28,7 +28,9 @@ pub fn cargo(args: &str) -> Command {
 /// Builds the daemons, `blockctl` and the fault injectors in the `dev` profile and returns their directory.
 pub fn dev() -> Result<PathBuf> {
     prebuilt_or(|| {
-        build_like_tests("--bin blockd --bin metad --bin blockctl --bin forgetful --bin jepsen-like")
+        build_like_tests(
+            "--bin blockd --bin metad --bin blockctl --bin blockd-map --bin forgetful --bin jepsen-like",
+        )
     })
 }
 
@@ -39,7 +41,7 @@ pub fn release() -> Result<PathBuf> {
         // Built separately so that their dependencies' features, FUSE's in particular, do not reach the
         // daemons.
         build("release", "-p forgetful -p jepsen-like")?;
-        build("release", "-p blockd -p metad -p blockctl")
+        build("release", "-p blockd -p metad -p blockctl -p mapper")
     })
 }
 
@@ -52,9 +54,9 @@ pub fn dist() -> Result<PathBuf> {
 ///
 /// Only blockd is on the data path, so only blockd gets the slow `dist` profile.
 pub fn build_dist() -> Result<PathBuf> {
-    let release = build("release", "-p metad -p blockctl")?;
+    let release = build("release", "-p metad -p blockctl -p mapper")?;
     let dist = build("dist", "-p blockd")?;
-    for name in ["metad", "blockctl"] {
+    for name in ["metad", "blockctl", "blockd-map"] {
         let (from, to) = (release.join(name), dist.join(name));
         // A running executable cannot be overwritten, but it can be unlinked.
         let _ = std::fs::remove_file(&to);

@@ -50,6 +50,7 @@ pub mod load;
 mod network;
 pub mod prerequisites;
 pub mod qemu;
+pub mod vhost_user;
 mod wait;
 
 pub use cluster::{Cluster, ClusterBuilder};

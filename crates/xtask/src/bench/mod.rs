@@ -9,10 +9,12 @@ mod idle;
 mod io;
 mod latency;
 mod operations;
+mod proxmox;
 mod rebuild;
 mod report;
 mod snapshots;
 mod tls;
+mod vhost_user;
 
 use anyhow::Result;
 use e2e::fio::Stats;
@@ -36,6 +38,12 @@ pub enum Benchmark {
         #[arg(long)]
         quick: bool,
     },
+    /// 4 KiB random reads and writes over vhost-user-blk and over NBD, without a virtual machine (3 minutes)
+    VhostUser {
+        /// Run a single short round, and do not fail if the target is missed
+        #[arg(long)]
+        quick: bool,
+    },
     /// Latency of snapshots, clones and rollbacks of a large volume, and the stall that its guest sees
     Operations {
         /// Space in use in the volume, in GiB; the drive files stay sparse
@@ -44,6 +52,8 @@ pub enum Benchmark {
     },
     /// Latency of 100 clones, of a live migration's handover, and of a deletion while a node is down
     Control,
+    /// Latency of the Proxmox VE plugin, also with 50 allocations or 20 linked clones in parallel
+    Proxmox,
     /// How long a guest stalls when daemons are killed, hang or restart
     Failover,
     /// Rebuild after the loss of a node, and the speed that a guest keeps meanwhile
@@ -77,8 +87,10 @@ impl Benchmark {
             Benchmark::Io { job, mode } => io::run(job.as_deref().unwrap_or_default(), mode),
             Benchmark::Snapshots(mode) => snapshots::run(mode),
             Benchmark::Tls { quick } => tls::run(quick),
+            Benchmark::VhostUser { quick } => vhost_user::run(quick),
             Benchmark::Operations { gib } => operations::run(gib),
             Benchmark::Control => latency::control(),
+            Benchmark::Proxmox => proxmox::run(),
             Benchmark::Failover => latency::failover(),
             Benchmark::Rebuild { gib } => rebuild::run(gib),
             Benchmark::Idle => idle::run(),

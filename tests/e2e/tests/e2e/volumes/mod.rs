@@ -2,6 +2,8 @@
 
 mod clones;
 mod copies;
+mod images;
+mod mapping;
 mod migration;
 mod names_and_sizes;
 mod policies;
@@ -10,5 +12,5 @@ mod snapshots;
 mod space;
 mod streams;
 mod trash;
-mod virtual_machine;
+mod vhost_user;
 mod zeroes;
