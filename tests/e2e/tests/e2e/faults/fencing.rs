@@ -1,5 +1,4 @@
-//! A guest that reconnects continues only if no other guest has had its volume. Every kind of export must pass
-//! `check_fencing`.
+//! A guest that reconnects continues only if no other guest has had its volume. These tests use NBD.
 
 use anyhow::{Context, Result, ensure};
 use e2e::qemu::{self, StorageDaemon};
