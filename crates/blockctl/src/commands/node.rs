@@ -24,6 +24,12 @@ pub enum Command {
         /// Name or ID of the node.
         node: String,
     },
+    /// Show the state of this host's blockd, and the volumes that its clients have open.
+    ///
+    /// The command asks blockd directly, and so also works while the cluster has no metadata quorum. It exits with
+    /// 0 whenever blockd responds, even if blockd reports problems.
+    #[command(after_help = examples!("node status"))]
+    Status(admin::LocalNode),
     /// Register a node in advance, and print the settings for its blockd.toml.
     ///
     /// `cluster join` does not need this. The node still needs a join token to obtain its certificate.
@@ -108,6 +114,7 @@ impl Command {
         match self {
             Command::List => list_nodes(context).await,
             Command::Show { node } => show(context, node).await,
+            Command::Status(local) => status(context, &local).await,
             Command::Add { name, zone } => add(context, name, zone.unwrap_or_default()).await,
             Command::Preflight(args) => args.run(context).await,
             Command::OkToStop { node } => ok_to_stop(context, node).await,
@@ -196,6 +203,30 @@ async fn show(context: &Context, node: String) -> Result<Output> {
         ("Drives", drive_ids(&node).join("\n")),
     ]);
     Ok(Output::new("node.show/1", to_json(&node), text))
+}
+
+async fn status(context: &Context, local: &admin::LocalNode) -> Result<Output> {
+    let mut blockd = BlockdAdminClient::new(local.connect(context).await?);
+    let status = blockd.status(v1::BlockdStatusRequest {}).await?.into_inner();
+    let cluster = hex::encode(&status.cluster);
+    let open = |export: &v1::BlockdExport| format!("{} ({})", export.volume, count(export.clients, "client"));
+    let lines_or_none = |lines: &[String]| if lines.is_empty() { "none".into() } else { lines.join("\n") };
+    let text = details(&[
+        ("Node", status.name.clone()),
+        ("Cluster", cluster.clone()),
+        ("Version", status.version.clone()),
+        ("Uptime", approximate_duration(status.uptime_ms / 1000)),
+        ("NBD socket", status.nbd_socket.clone()),
+        ("Open volumes", lines_or_none(&Vec::from_iter(status.exports.iter().map(open)))),
+        ("Problems", lines_or_none(&status.problems)),
+    ]);
+    let export = |export: &v1::BlockdExport| json!({"volume": export.volume, "clients": export.clients});
+    let json = json!({
+        "name": status.name, "node_id": status.node, "cluster": cluster, "version": status.version,
+        "nbd_socket": status.nbd_socket, "problems": status.problems,
+        "exports": Value::from_iter(status.exports.iter().map(export)),
+    });
+    Ok(Output::new("node.status/1", json, text))
 }
 
 async fn ok_to_stop(context: &Context, node: Option<String>) -> Result<Output> {
