@@ -15,7 +15,7 @@
 //! | `values` | parsers for argument values |
 //! | `admin` | connections to a node's admin socket |
 //! | `host` | the commands that set up, check and reset the host that they run on |
-//! | `transfer` | `snapshot diff`, `export` and `import`, which move data over NBD |
+//! | `transfer` | `snapshot diff` and the `export` and `import` commands, which move data over NBD |
 //! | `catalog` | the explanation of every error code and health code |
 //! | [`dev`] | a development cluster of local processes |
 //! | [`load`] | a load generator that verifies its writes |

@@ -327,13 +327,13 @@ fn encode_data(writer: &mut Writer, buffer: &mut Vec<u8>, offset: u64, bytes: &[
 
 /// Splits `bytes` into alternating runs of data blocks and zero blocks, each as its length and whether it is
 /// zero. Runs of zeroes below [`ZERO_RUN_MIN`] count as data, unless all of `bytes` is zero.
-fn zero_runs(bytes: &[u8]) -> Vec<(usize, bool)> {
+pub fn zero_runs(bytes: &[u8]) -> Vec<(usize, bool)> {
     fn merge(runs: impl Iterator<Item = (usize, bool)>) -> Vec<(usize, bool)> {
         let runs: Vec<_> = runs.collect();
         let groups = runs.chunk_by(|a, b| a.1 == b.1);
         groups.map(|group| (group.iter().map(|(len, _)| len).sum(), group[0].1)).collect()
     }
-    let runs = merge(bytes.chunks(BLOCK).map(|block| (block.len(), block.iter().all(|byte| *byte == 0))));
+    let runs = merge(bytes.chunks(BLOCK).map(|block| (block.len(), *block == [0; BLOCK][..block.len()])));
     merge(runs.into_iter().map(|(len, is_zero)| (len, is_zero && len >= ZERO_RUN_MIN.min(bytes.len()))))
 }
 

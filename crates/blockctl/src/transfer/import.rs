@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use stream::{Begin, Item, SnapshotRef};
 
 /// The number of writes in flight.
-const QUEUE_DEPTH: usize = 16;
+pub const QUEUE_DEPTH: usize = 16;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The longest range that one request zeroes, in bytes.
 const ZERO_BYTES_MAX: u32 = 1 << 30;
@@ -129,20 +129,7 @@ impl Import<'_> {
         let result = ready.and_then(|_| self.write_and_snapshot(self.cluster.connect(volume)?));
         let Err(error) = result else { return Ok(()) };
         let error = if error.code == INTERRUPTED { error } else { import_failed(&error) };
-        let request = v1::DeleteVolumeRequest {
-            name: volume.into(),
-            force: "its import failed".into(),
-            request_id: request_id(),
-            with_snapshots: true,
-            now: true,
-            despite_clones: false,
-        };
-        Err(match self.cluster.call(request, Rpc::delete_volume) {
-            Ok(_) => error.cause(format!("the incomplete volume {volume} was deleted")),
-            Err(cleanup) => error
-                .cause(format!("the incomplete volume {volume} could not be deleted: {}", cleanup.message))
-                .fix(format!("blockctl volume delete {volume} --with-snapshots")),
-        })
+        Err(self.cluster.delete_incomplete(volume, error))
     }
 
     fn incremental(&self, base: &SnapshotRef) -> Result<()> {
@@ -306,7 +293,7 @@ impl Import<'_> {
 }
 
 /// Sends the submitted requests and waits until at most `limit` are in flight. Fails if any of them failed.
-fn drain(client: &mut Client, limit: usize) -> std::result::Result<(), Error> {
+pub fn drain(client: &mut Client, limit: usize) -> std::result::Result<(), Error> {
     client.send()?;
     let deadline = Instant::now() + WRITE_TIMEOUT;
     while client.in_flight() > limit {

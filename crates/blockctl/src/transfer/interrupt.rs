@@ -1,7 +1,7 @@
-//! Handling of Ctrl-C and SIGTERM during an import.
+//! Handling of Ctrl-C and SIGTERM during an import, or the export of an image.
 //!
-//! Before the import changes the cluster, a signal ends the process at once. Afterwards, it only sets a flag.
-//! The import polls that flag with [`check`] and fails in the normal way, which lets it clean up.
+//! Before the command changes the cluster, a signal ends the process at once. Afterwards, it only sets a flag.
+//! The command polls that flag with [`check`] and fails in the normal way, which lets it clean up.
 
 use crate::commands::runtime;
 use crate::error::{CliError, Result, exit};
@@ -30,7 +30,7 @@ pub fn install() -> Result<()> {
             eprintln!("{}", CliError::interrupted());
             std::process::exit(exit::INTERRUPTED.into());
         }
-        // Tokio never uninstalls a handler, so further signals are ignored while the import cleans up.
+        // Tokio never uninstalls a handler, so further signals are ignored while the command cleans up.
         SIGNALLED.store(true, Ordering::SeqCst);
     });
     Ok(())

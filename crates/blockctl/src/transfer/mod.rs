@@ -1,7 +1,8 @@
-//! `snapshot diff`, `export` and `import`: moving snapshots out of a cluster and into one.
+//! Moving data out of a cluster and into one: `snapshot diff`, `export` and `import` for streams, and `volume export`
+//! and `import` for disk images (the `image` modules).
 //!
 //! These commands look up snapshots in metad and transfer their data through one node's NBD socket. They find
-//! changed ranges with the NBD metadata context `blockd:changed:SNAPSHOT`. The file format is implemented by
+//! changed ranges with the NBD metadata context `blockd:changed:SNAPSHOT`. The stream format is implemented by
 //! the `stream` crate and described in `docs/internals/stream-format.md`.
 //!
 //! The NBD client blocks, so this module is synchronous and runs each control-plane request to completion.
@@ -10,14 +11,21 @@
 //! checks the snapshots' IDs again after it has connected ([`Cluster::check_unchanged`]).
 
 mod export;
+mod image;
+mod image_export;
+mod image_formats;
+mod image_import;
 mod import;
 mod input;
 mod interrupt;
 mod ranges;
 
 pub use export::export;
+pub use image_export::ExportImage;
+pub use image_import::ImportImage;
 pub use import::import;
 
+use crate::admin::LocalNode;
 use crate::commands::{runtime, volume};
 use crate::context::Context;
 use crate::dev::{DevCluster, Role};
@@ -25,7 +33,8 @@ use crate::error::{CliError, Result, exit};
 use crate::output::{Output, table};
 use crate::values::SnapshotName;
 use api::v1;
-use client::control::{Control, Rpc, RpcResult};
+use api::v1::blockd_admin_client::BlockdAdminClient;
+use client::control::{Control, Rpc, RpcResult, request_id};
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
 use proto::text::format_size;
@@ -54,6 +63,15 @@ impl Cluster {
         let socket =
             context.dev_cluster()?.map_or_else(|| Ok(socket.to_owned()), |dev| running_node(&dev))?;
         Ok(Cluster { runtime: runtime()?, control: context.control()?.with_timeout(CONTROL_TIMEOUT), socket })
+    }
+
+    /// Uses the node that `local` selects.
+    fn local(context: &Context, local: &LocalNode) -> Result<Cluster> {
+        let runtime = runtime()?;
+        let mut blockd = BlockdAdminClient::new(runtime.block_on(local.connect(context))?);
+        let socket =
+            runtime.block_on(blockd.status(v1::BlockdStatusRequest {}))?.into_inner().nbd_socket.into();
+        Ok(Cluster { runtime, control: context.control()?.with_timeout(CONTROL_TIMEOUT), socket })
     }
 
     /// The blocking form of [`Control::call`].
@@ -90,6 +108,12 @@ impl Cluster {
         Client::connect(&Uri::unix(&self.socket, export), Settings::default()).map_err(nbd_error(export))
     }
 
+    /// Like [`Cluster::connect`], for the commands that have no `--nbd` option.
+    fn connect_locally(&self, export: &str) -> Result<Client> {
+        Client::connect(&Uri::unix(&self.socket, export), Settings::default())
+            .map_err(local_nbd_error(export))
+    }
+
     /// Opens an export. Its block status reports the changes since the snapshot `base` of the same volume.
     fn connect_for_changes(&self, export: &str, base: &str) -> Result<Client> {
         let (uri, context) =
@@ -119,6 +143,24 @@ impl Cluster {
         Ok(())
     }
 
+    /// Deletes the volume that a failed import has created, and adds the outcome to the import's `error`.
+    fn delete_incomplete(&self, volume: &str, error: CliError) -> CliError {
+        let request = v1::DeleteVolumeRequest {
+            name: volume.into(),
+            force: "its import failed".into(),
+            request_id: request_id(),
+            with_snapshots: true,
+            now: true,
+            despite_clones: false,
+        };
+        match self.call(request, Rpc::delete_volume) {
+            Ok(_) => error.cause(format!("the incomplete volume {volume} was deleted")),
+            Err(cleanup) => error
+                .cause(format!("the incomplete volume {volume} could not be deleted: {}", cleanup.message))
+                .fix(format!("blockctl volume delete {volume} --with-snapshots")),
+        }
+    }
+
     /// Replaces an NBD error with a more precise one if one of `snapshots` has been deleted.
     fn diagnose(&self, snapshots: &[&v1::Snapshot], error: CliError) -> CliError {
         self.check_unchanged(snapshots).err().unwrap_or(error)
@@ -131,6 +173,11 @@ fn nbd_error(export: &str) -> impl Fn(Error) -> CliError + Copy {
         CliError::new(1943, exit::FAILURE, format!("cannot access {export} over NBD: {error}"))
             .fix("check the --nbd socket, and blockctl cluster status")
     }
+}
+
+/// Like [`nbd_error`], for the commands that have no `--nbd` option.
+fn local_nbd_error(export: &str) -> impl Fn(Error) -> CliError + Copy {
+    move |error| nbd_error(export)(error).fix("check blockctl cluster status, and run the command again")
 }
 
 /// Returns the first NBD socket of a development cluster that accepts a connection.
@@ -162,9 +209,14 @@ fn check_comparable(older: &v1::Snapshot, newer: &v1::Snapshot) -> Result<()> {
 
 /// Returns the parts of `window` (offset and length) whose block status has `flag` set.
 fn ranges_with_flag(client: &mut Client, export: &str, window: (u64, u64), flag: u32) -> Result<Ranges> {
+    query_ranges(client, window, flag).map_err(nbd_error(export))
+}
+
+/// Like [`ranges_with_flag`], for any server.
+fn query_ranges(client: &mut Client, window: (u64, u64), flag: u32) -> std::result::Result<Ranges, Error> {
     let (mut offset, len) = window;
     let mut ranges = Ranges::default();
-    for extent in client.block_status(offset, len).map_err(nbd_error(export))? {
+    for extent in client.block_status(offset, len)? {
         if extent.flags & u64::from(flag) != 0 {
             ranges.push(offset, extent.len);
         }

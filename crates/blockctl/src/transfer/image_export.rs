@@ -1,0 +1,258 @@
+//! `volume export`: writes a volume or snapshot as a raw image.
+//!
+//! A volume is always exported through a temporary snapshot. Reading it directly would not be consistent even while it
+//! is detached, because a guest on this node could open it at any time.
+
+use super::image::{Reader, Source, receive};
+use super::{Cluster, interrupt};
+use crate::admin::LocalNode;
+use crate::change::check_creatable;
+use crate::context::Context;
+use crate::error::{CliError, Result, exit};
+use crate::output::{Output, exact_size, now_ms};
+use crate::values::SnapshotName;
+use api::v1;
+use client::control::{Rpc, request_id};
+use proto::text::format_size;
+use rustix::fs::{FallocateFlags, OFlags, fallocate};
+use serde_json::json;
+use std::fs::File;
+use std::io::{self, ErrorKind, IsTerminal, Seek, SeekFrom, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use tempfile::NamedTempFile;
+
+/// The number of zeroes that are written at once.
+const ZERO_WRITE_BYTES: usize = 1 << 20;
+/// The longest range that a device zeroes between two checks for a signal, in bytes.
+const ZERO_RANGE_BYTES: u64 = 1 << 30;
+
+/// Write a volume or snapshot as a raw disk image.
+///
+/// The volume may be attached on any node. The image shows it at one point in time, as after a power failure, because
+/// it is read from a temporary snapshot. A file is sparse, and appears under its name only when it is complete.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!(
+    "volume export web web.raw",
+    "volume export web@monday /dev/pve/vm-100-disk-0 --overwrite",
+    "volume export web - | zstd > web.raw.zst",
+))]
+pub struct ExportImage {
+    /// Volume or snapshot to export.
+    #[arg(value_name = "VOLUME[@SNAPSHOT]")]
+    name: String,
+    /// File to create, block device, or - for standard output.
+    file: PathBuf,
+    /// Replace an existing file, or the contents of a block device.
+    #[arg(long)]
+    overwrite: bool,
+    #[command(flatten)]
+    local: LocalNode,
+}
+
+/// A destination that has been checked but not changed.
+enum Destination {
+    /// The path of a regular file, without symbolic links if the file exists.
+    File(PathBuf),
+    Device(File),
+    Stdout,
+}
+
+impl ExportImage {
+    pub fn run(self, context: &Context) -> Result<Output> {
+        interrupt::install()?;
+        let cluster = Cluster::local(context, &self.local)?;
+        let (name, to) = (&self.name, self.destination_name());
+        let given = name.split_once('@').map(|(volume, snapshot)| SnapshotName::new(volume, snapshot));
+        let given = given.map(|name| cluster.snapshot(&name)).transpose()?;
+        let size = given.as_ref().map_or_else(|| cluster.volume(name).map(|v| v.size), |s| Ok(s.size))?;
+        let destination = self.destination(size)?;
+        let to_stdout = matches!(destination, Destination::Stdout);
+        let temporary =
+            SnapshotName::new(name, &format!("export-{}-{}", now_ms() / 1000, std::process::id()));
+        let request = v1::CreateSnapshotsRequest {
+            names: vec![temporary.to_api()],
+            request_id: request_id(),
+            ..Default::default()
+        };
+        let no_snapshot = |error: CliError| error.cause("a volume is exported through a temporary snapshot");
+        if context.dry_run {
+            let change = context.change(&format!("export {name} ({}) to {to}", exact_size(size)))?;
+            if given.is_none() {
+                cluster.runtime.block_on(change.send(request, Rpc::create_snapshots)).map_err(no_snapshot)?;
+            }
+            return Ok(change.preview());
+        }
+        interrupt::defer();
+        let (size, data_bytes) = if let Some(snapshot) = given {
+            self.write(&cluster, &snapshot, destination)?
+        } else {
+            cluster.call(request, Rpc::create_snapshots).map_err(no_snapshot)?;
+            let written = cluster.snapshot(&temporary).and_then(|s| self.write(&cluster, &s, destination));
+            delete_temporary(&cluster, &temporary);
+            written?
+        };
+        let text =
+            format!("Exported {name} to {to} ({}, {} of data)", exact_size(size), format_size(data_bytes));
+        if to_stdout {
+            // Any other output on stdout would corrupt the image.
+            eprintln!("{text}");
+            return Ok(Output::default());
+        }
+        let json = json!({"name": name, "file": to, "size_bytes": size, "data_bytes": data_bytes});
+        Ok(Output::new("volume.export/1", json, text))
+    }
+
+    fn destination_name(&self) -> String {
+        if self.file == Path::new("-") { "standard output".into() } else { self.file.display().to_string() }
+    }
+
+    fn refusal(&self, cause: impl AsRef<str>) -> CliError {
+        let message = format!("cannot export {} to {}", self.name, self.destination_name());
+        CliError::new(2423, exit::CONFLICT, message).cause(cause)
+    }
+
+    fn destination(&self, size: u64) -> Result<Destination> {
+        let io_error = |error| CliError::io(self.file.display(), &error);
+        if self.file == Path::new("-") {
+            let terminal = self.refusal("it is a terminal").fix("redirect it, or give a file");
+            return if io::stdout().is_terminal() { Err(terminal) } else { Ok(Destination::Stdout) };
+        }
+        let kind = match self.file.metadata() {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                check_creatable(&self.file).map_err(io_error)?;
+                let path = std::path::absolute(&self.file).map_err(io_error)?;
+                // A mistyped device name would fill this host's memory.
+                if path.starts_with("/dev") && !path.starts_with("/dev/shm") {
+                    return Err(self.refusal("there is no such device").fix("check the path"));
+                }
+                return Ok(Destination::File(path));
+            }
+            metadata => metadata.map_err(io_error)?.file_type(),
+        };
+        if !kind.is_file() && !kind.is_block_device() {
+            let refusal = self.refusal("it is neither a regular file nor a block device");
+            return Err(refusal.fix("give a file, or export to - and redirect the output"));
+        }
+        if !self.overwrite {
+            return Err(self.refusal("it exists").fix("add --overwrite to replace its contents"));
+        }
+        if kind.is_file() {
+            return self.file.canonicalize().map(Destination::File).map_err(io_error);
+        }
+        // The kernel refuses an exclusive open of a device that is mounted or part of another device.
+        let exclusive = OFlags::EXCL.bits().cast_signed();
+        let mut device = match File::options().write(true).custom_flags(exclusive).open(&self.file) {
+            Err(error) if error.kind() == ErrorKind::ResourceBusy => {
+                return Err(self.refusal("the device is in use").fix("unmount or deactivate what is on it"));
+            }
+            device => device.map_err(io_error)?,
+        };
+        let capacity = device.seek(SeekFrom::End(0)).map_err(io_error)?;
+        if capacity < size {
+            let cause =
+                format!("the device has {}, and the image {}", exact_size(capacity), exact_size(size));
+            return Err(self.refusal(cause).fix("enlarge the device"));
+        }
+        device.rewind().map_err(io_error)?;
+        Ok(Destination::Device(device))
+    }
+
+    /// Writes the image. Returns its size and the amount of data in it, in bytes.
+    fn write(
+        &self,
+        cluster: &Cluster,
+        snapshot: &v1::Snapshot,
+        destination: Destination,
+    ) -> Result<(u64, u64)> {
+        let (name, to) = (SnapshotName::of(snapshot).to_string(), self.destination_name());
+        let client = cluster.connect_locally(&name)?;
+        let source = Source { name, size: client.size(), reader: Reader::Nbd(client.into()) };
+        if let Err(error) = cluster.check_unchanged(&[snapshot]) {
+            source.close();
+            return Err(error);
+        }
+        let size = source.size;
+        let data_bytes = match destination {
+            Destination::File(path) => write_file(source, &path, self.overwrite),
+            Destination::Device(device) => write_sequentially(source, &device, &to, true)
+                .and_then(|bytes| device.sync_all().map(|()| bytes).map_err(|e| CliError::io(&to, &e)))
+                .map_err(|error| error.cause(format!("{to} may hold a part of the image"))),
+            Destination::Stdout => write_stdout(source, to),
+        };
+        Ok((size, data_bytes?))
+    }
+}
+
+/// A failure is only a warning, because it does not affect the image.
+fn delete_temporary(cluster: &Cluster, name: &SnapshotName) {
+    let request = v1::DeleteSnapshotRequest { name: Some(name.to_api()), request_id: request_id() };
+    if let Err(CliError { message, .. }) = cluster.call(request, Rpc::delete_snapshot) {
+        eprintln!(
+            "warning: the temporary snapshot remains ({message}); run: blockctl snapshot delete {name}"
+        );
+    }
+}
+
+fn write_file(source: Source, path: &Path, overwrite: bool) -> Result<u64> {
+    let io_error = |error| CliError::io(path.display(), &error);
+    let dir = path.parent().expect("an absolute path of a file has a parent");
+    let partial = NamedTempFile::with_prefix_in("blockctl-partial-", dir);
+    let partial = match partial.and_then(|file| file.as_file().set_len(source.size).map(|()| file)) {
+        Ok(partial) => partial,
+        Err(error) => {
+            source.close();
+            return Err(io_error(error));
+        }
+    };
+    let bytes = source.copy(|offset, data| partial.as_file().write_all_at(data, offset).map_err(io_error))?;
+    partial.as_file().sync_all().map_err(io_error)?;
+    interrupt::check()?;
+    let renamed = if overwrite { partial.persist(path) } else { partial.persist_noclobber(path) };
+    renamed.map_err(|failure| io_error(failure.error))?;
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(io_error)?;
+    Ok(bytes)
+}
+
+/// Writes in another thread, so that a signal ends the export even if nothing reads the pipe.
+fn write_stdout(source: Source, name: String) -> Result<u64> {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    // `Stdout` would search the image for newlines.
+    let stdout = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(|e| CliError::io(&name, &e))?);
+    std::thread::spawn(move || sender.send(write_sequentially(source, &stdout, &name, false)));
+    receive(&receiver)?.expect("the writer does not panic")
+}
+
+/// Writes every byte of the image, including its zeroes.
+fn write_sequentially(source: Source, mut file: &File, name: &str, is_device: bool) -> Result<u64> {
+    let io_error = |error: io::Error| match error.kind() {
+        ErrorKind::BrokenPipe => CliError::io(name, &error).fix("check the program that reads the image"),
+        _ => CliError::io(name, &error),
+    };
+    let zeroes = vec![0; ZERO_WRITE_BYTES];
+    let zero = move |mut position: u64, end: u64| {
+        let mut file = file;
+        while position < end {
+            interrupt::check()?;
+            // Unlike a discard, this fails unless the device guarantees that the range reads as zeroes.
+            let (punch, len) = (FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, end - position);
+            if is_device && fallocate(file, punch, position, len.min(ZERO_RANGE_BYTES)).is_ok() {
+                position =
+                    file.seek(SeekFrom::Start(position + len.min(ZERO_RANGE_BYTES))).map_err(io_error)?;
+            } else {
+                let len = usize::try_from(len).map_or(ZERO_WRITE_BYTES, |len| len.min(ZERO_WRITE_BYTES));
+                file.write_all(&zeroes[..len]).map_err(io_error)?;
+                position += len as u64;
+            }
+        }
+        Ok(())
+    };
+    let (size, mut position) = (source.size, 0);
+    let bytes = source.copy(|offset, data| {
+        zero(position, offset)?;
+        position = offset + data.len() as u64;
+        file.write_all(data).map_err(io_error)
+    })?;
+    zero(position, size).map(|()| bytes)
+}
