@@ -15,6 +15,8 @@ pub const SKIP_LOG_VARIABLE: &str = "BLOCKD_SKIP_LOG";
 
 /// The third-party NBD clients.
 pub const CLIENTS: &[&str] = &["qemu-img", "qemu-io", "qemu-storage-daemon", "nbdinfo", "nbdcopy", "fio"];
+/// The test harness for the Proxmox VE plugin.
+pub const PERL: &[&str] = &["prove"];
 /// The programs that `jepsen-like` needs for its networks and its file system workload, and the packet capture.
 pub const FAULT_INJECTION: &[&str] = &["ip", "tc", "nft", "mke2fs", "tcpdump"];
 
@@ -26,9 +28,11 @@ fn package_of(program: &str) -> &str {
         "qemu-system-x86_64" => "qemu-system-x86",
         "nbdinfo" | "nbdcopy" => "libnbd-bin",
         "ip" | "tc" => "iproute2",
+        "prove" => "perl",
         "nft" => "nftables",
         "mke2fs" | "e2fsck" => "e2fsprogs",
         "dpkg-shlibdeps" => "dpkg-dev",
+        "xz" => "xz-utils",
         "strip" => "binutils",
         "systemd-nspawn" => "systemd-container",
         "ssh" | "ssh-keygen" => "openssh-client",

@@ -1,9 +1,8 @@
 //! Live migration of a volume between nodes. See `docs/internals/consistency.md#live-migration`.
 
-use super::virtual_machine::{BootImage, VirtualMachine};
 use anyhow::Result;
 use e2e::qemu::{self, StorageDaemon};
-use e2e::{Cluster, Host, Json, Run, prerequisites};
+use e2e::{Cluster, Host, Json, prerequisites};
 use std::time::Duration;
 
 /// Longer than the 2 s for which blockd keeps an attachment after its last client has disconnected.
@@ -56,49 +55,5 @@ fn session_follows_the_writer_while_two_qemus_have_the_volume_open() -> Result<(
     assert_eq!(session_node(&cluster)?, "n3");
     assert!(target.io(&["write -P 8 24k 4k"]).is_err(), "the fenced guest can still write");
     drop((target, successor));
-    cluster.destroy()
-}
-
-#[test]
-#[ignore = "takes several minutes; needs Debian on x86-64 and downloads its kernel"]
-fn virtual_machine_migrates_while_it_verifies_its_file_system() -> Result<()> {
-    let host = Host::release()?;
-    prerequisites::require(&["qemu-img", "qemu-system-x86_64", "mke2fs", "e2fsck", "cpio"])?;
-    let cluster = host.cluster(3).drive_size("2GiB").start()?;
-    let image = BootImage::build(&cluster)?;
-    cluster.create_volume("v", "256MiB")?;
-    cluster.program("mke2fs").words("-q -t ext4 disk.raw 256M").run()?;
-    cluster
-        .program("qemu-img")
-        .words("convert -n -f raw -O raw disk.raw")
-        .arg(cluster.uri("n1", "v"))
-        .run()?;
-    let mut vm = VirtualMachine::boot(&cluster, &image, "n1")?;
-    vm.wait_for_rounds(20)?;
-
-    // The order is that of Proxmox: the target opens the disk, then the memory is transferred.
-    let prepare_target = |name: &str, node: &str| {
-        cluster.ctl(&format!("volume migrate v --to {node}"))?;
-        VirtualMachine::await_migration(&cluster, &image, name, node)
-    };
-
-    let abandoned = prepare_target("abandoned", "n2")?;
-    vm.migrate_and_cancel(&abandoned)?;
-    vm.wait_for_rounds(20)?;
-    assert_eq!(session_node(&cluster)?, "n1");
-    drop(abandoned);
-
-    for (number, node) in ["n2", "n3", "n1", "n2"].into_iter().enumerate() {
-        let target = prepare_target(&format!("target{number}"), node)?;
-        println!("migrated to {node} with a downtime of {} ms", vm.migrate(&target)?);
-        vm = target;
-        vm.wait_for_rounds(20)?;
-        assert_eq!(session_node(&cluster)?, node);
-    }
-    vm.shut_down()?;
-
-    cluster.verify("v")?;
-    cluster.program("qemu-img").words("convert -O raw").args([&cluster.uri("n3", "v"), "disk.raw"]).run()?;
-    cluster.program("e2fsck").words("-f -n disk.raw").run()?;
     cluster.destroy()
 }
