@@ -6,6 +6,7 @@
 mod bench;
 mod demo;
 mod fuzz;
+mod guests;
 mod hosts;
 mod package;
 mod verify;
@@ -49,6 +50,12 @@ enum Task {
     /// The hosts are systemd-nspawn containers on a private network. The command installs the programs that it
     /// needs with apt-get, and downloads Debian 12, Debian 13 and Ansible into a cache.
     Hosts(hosts::Options),
+    /// Test volumes as the disks of Linux guests under QEMU, and as block devices inside them (needs root)
+    ///
+    /// The guests are emulated, and need QEMU 10 but no KVM. The command installs the programs that it needs with
+    /// apt-get, and builds a Debian 12 image in /var/cache/blockd-hosts. If BLOCKD_BIN_DIR is set, it tests the
+    /// programs in that directory instead of building them.
+    Guests(guests::Options),
     /// Record the formats of the current version in tests/fixtures/releases, as part of making a release
     Fixtures,
     /// Measure performance and compare it with the project's targets
@@ -95,6 +102,7 @@ fn run(task: Task) -> Result<()> {
         Task::Dist => binaries::build_dist().map(|dir| println!("{}", dir.display())),
         Task::Package(options) => package::build(&options).map(|path| println!("{}", path.display())),
         Task::Hosts(options) => hosts::run(options),
+        Task::Guests(options) => guests::run(options),
         Task::Fixtures => record_fixtures(),
         Task::Bench(benchmark) => benchmark.run(),
         Task::Fuzz(options) => fuzz::run(&options),
