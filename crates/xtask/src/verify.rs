@@ -28,7 +28,9 @@ struct Verdict {
 
 /// Runs all steps, even after one has failed, and prints a summary.
 pub fn run() -> Result<()> {
-    prerequisites::install_if_root(&[prerequisites::CLIENTS, prerequisites::FAULT_INJECTION].concat());
+    prerequisites::install_if_root(
+        &[prerequisites::CLIENTS, prerequisites::FAULT_INJECTION, prerequisites::PERL].concat(),
+    );
     let skip_log = tempfile::NamedTempFile::new()?;
     let start = Instant::now();
     let mut verdicts = run_steps(&[

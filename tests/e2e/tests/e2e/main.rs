@@ -19,6 +19,7 @@ mod clients;
 mod data_path;
 mod faults;
 mod operations;
+mod proxmox;
 mod simulator;
 mod volumes;
 

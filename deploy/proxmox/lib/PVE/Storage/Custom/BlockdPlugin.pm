@@ -1,0 +1,505 @@
+package PVE::Storage::Custom::BlockdPlugin;
+
+=head1 NAME
+
+PVE::Storage::Custom::BlockdPlugin - Proxmox VE storage on a blockd cluster
+
+=head1 SYNOPSIS
+
+    pvesm add blockd NAME
+
+=head1 DESCRIPTION
+
+Each Proxmox VE volume is a blockd volume of the same name. The plugin keeps no state of its own,
+and does its work by running C<blockctl>. In this file, C<$volname> is the name in Proxmox VE,
+C<$volume> is the name in blockd, which may have a prefix, and C<$export> is a volume or
+C<VOLUME@SNAPSHOT>.
+
+A template is always read through its snapshot C<__base__>, which any number of nodes can open. As
+with LVM-thin, the name of a linked clone does not mention its template. A deleted template stays in
+blockd's trash for as long as it has clones.
+
+The methods are documented in L<PVE::Storage::Plugin>. New versions of the storage API append
+parameters to them, so their signatures end with C<@>.
+
+=cut
+
+use v5.36;
+
+use List::Util qw(max min sum0 uniq);
+use POSIX qw(ceil);
+
+use PVE::Storage::Custom::Blockd::Access;
+use PVE::Storage::Custom::Blockd::Blockctl qw(blockctl now);
+use PVE::Storage::Custom::Blockd::Device;
+use PVE::Storage::Custom::Blockd::Qemu;
+
+use parent qw(PVE::Storage::Plugin);
+
+use constant {
+    NEWEST_API => 17,
+    BASE_SNAPSHOT => '__base__',
+    DEFAULT_COPIES => 3,
+    SECTOR_BYTES => 512,
+    MIN_VOLUME_BYTES => 4096,
+    NAME_IN_USE => 'E1008',
+    NAME_ATTEMPTS => 20,
+    # Seconds for which status() repeats its last result while the cluster does not respond.
+    STATUS_MAX_AGE => 60,
+};
+
+# pvestatd queries all storages in turn, so one that hangs makes the whole node look unknown.
+our $STATUS_TIMEOUT = 0.4;
+
+my $VOLNAME = qr/(vm|base)-([0-9]+)-[A-Za-z0-9_.-]+/;
+
+# Volumes that are useless once Proxmox VE has freed them.
+my $TEMPORARY = qr/^vm-\d+-(?:cloudinit|fleece-\d+|state-.+)\z/;
+
+my %FEATURES = (
+    snapshot => { current => 1, snap => 1 },
+    clone => { base => 1, snap => 1 },
+    template => { current => 1 },
+    copy => { base => 1, current => 1, snap => 1 },
+    sparseinit => { base => 1, current => 1 },
+    rename => { current => 1 },
+);
+
+push @PVE::Storage::Plugin::SHARED_STORAGE, 'blockd';
+
+# Names
+
+my sub prefix($scfg) {
+    return defined($scfg->{'blockd-prefix'}) ? "$scfg->{'blockd-prefix'}." : '';
+}
+
+my sub volume_name($scfg, $volname) {
+    return prefix($scfg) . (__PACKAGE__->parse_volname($volname))[1];
+}
+
+my sub is_base($volname) {
+    return scalar($volname =~ /^base-/);
+}
+
+my sub export_name($scfg, $volname, $snapname) {
+    # A clone from a snapshot also activates the cloud-init volume, which has no snapshots.
+    $snapname = undef if $volname =~ /^vm-\d+-cloudinit\z/;
+    $snapname ||= BASE_SNAPSHOT if is_base($volname);
+    return join('@', volume_name($scfg, $volname), $snapname || ());
+}
+
+my sub uses_device($scfg, $volname) {
+    # Proxmox VE deactivates the volume for a VM's memory while QEMU still has it open.
+    return $scfg->{'blockd-kernel'} && $volname !~ /^vm-\d+-state-/;
+}
+
+# Calls $create with unused disk names of the guest until it returns true, and returns that name.
+# There is no lock: $create returns false if another process has taken the name meanwhile.
+my sub with_free_name($storeid, $scfg, $vmid, $kind, $create) {
+    for my $attempt (0 .. NAME_ATTEMPTS - 1) {
+        my $images = __PACKAGE__->list_images($storeid, $scfg, $vmid);
+        my %used = map { $_->{volid} =~ /-disk-(\d+)\z/ ? ($1 => 1) : () } @$images;
+        my @free = grep { !$used{$_} } 0 .. @$images + 64;
+        # Competing processes spread out, or only one of them would succeed in each round.
+        my $volname = "$kind-$vmid-disk-" . $free[rand(min(4**$attempt, 64))];
+        return $volname if $create->($volname);
+    }
+    die "blockd: cannot find a free disk name for guest $vmid; fix: try again\n";
+}
+
+# Like with_free_name(), unless $volname is given. $command returns the parameters for blockctl()
+# that create a volume with the name that it is given.
+my sub create_named($storeid, $scfg, $vmid, $volname, $command) {
+    if ($volname) {
+        die "illegal name '$volname' - should be 'vm-$vmid-*'\n" if $volname !~ /^vm-\Q$vmid\E-/;
+        blockctl($command->(volume_name($scfg, $volname)));
+        return $volname;
+    }
+    my $create = sub($name) {
+        return blockctl($command->(volume_name($scfg, $name)), tolerate => [NAME_IN_USE]);
+    };
+    return with_free_name($storeid, $scfg, $vmid, 'vm', $create);
+}
+
+my sub size_option($bytes) {
+    return sprintf('--size=%d', max(MIN_VOLUME_BYTES, ceil($bytes / SECTOR_BYTES) * SECTOR_BYTES));
+}
+
+my sub copies_option($scfg) {
+    return map { "--copies=$_" } $scfg->{'blockd-copies'} // ();
+}
+
+# Configuration
+
+sub api(@) {
+    # Proxmox VE rejects a newer version than its own, and warns about an older one.
+    return min(PVE::Storage::APIVER(), NEWEST_API);
+}
+
+sub type(@) {
+    return 'blockd';
+}
+
+sub plugindata($class, @) {
+    my @content = (qw(images rootdir), $class->api() >= 17 ? qw(vm-vol ct-vol vm-state) : ());
+    return {
+        content => [{ map { $_ => 1 } @content }, { images => 1, rootdir => 1 }],
+        format => [{ raw => 1 }, 'raw'],
+        meta => { 'display-name' => 'blockd' },
+        'advanced-properties' => { 'blockd-kernel' => 1, 'blockd-prefix' => 1 },
+        'sensitive-properties' => {},
+    };
+}
+
+sub properties(@) {
+    return {
+        'blockd-copies' => {
+            title => 'Copies',
+            description => 'Number of copies of new volumes. By default three, or one per node'
+                . ' while fewer nodes have drives.',
+            type => 'integer',
+            minimum => 1,
+            maximum => 5,
+        },
+        'blockd-kernel' => {
+            title => 'Kernel Block Devices',
+            description => "Give VMs kernel block devices instead of using QEMU's NBD client.",
+            type => 'boolean',
+            default => 0,
+        },
+        'blockd-prefix' => {
+            title => 'Volume Prefix',
+            description => 'Name the volumes PREFIX.vm-ID-disk-N in blockd, so that several'
+                . ' storages can share one cluster.',
+            type => 'string',
+            pattern => '[A-Za-z0-9][A-Za-z0-9_-]*',
+            maxLength => 32,
+        },
+    };
+}
+
+sub options(@) {
+    my @optional = qw(nodes disable shared content bwlimit blockd-copies blockd-kernel);
+    return {
+        (map { $_ => { optional => 1 } } @optional),
+        'blockd-prefix' => { optional => 1, fixed => 1 },
+    };
+}
+
+sub on_add_hook($class, $storeid, $scfg, @) {
+    # Each storage would list the other's disks as unreferenced, and offer to delete them.
+    my $storages = PVE::Storage::config()->{ids};
+    for my $id (grep { $_ ne $storeid && $storages->{$_}->{type} eq 'blockd' } keys %$storages) {
+        die "blockd: storage '$storeid' would contain the same volumes as '$id';"
+            . " fix: give it another --blockd-prefix\n"
+            if prefix($storages->{$id}) eq prefix($scfg);
+    }
+    return;
+}
+
+# The storage
+
+sub activate_storage($class, $storeid, @) {
+    # This precedes every status(), so it must not wait for the cluster.
+    die "blockd: storage '$storeid' needs blockd on this node;"
+        . " fix: run 'blockctl cluster join', or 'systemctl start blockd'\n"
+        if !-S $PVE::Storage::Custom::Blockd::Qemu::NBD_SOCKET;
+    return 1;
+}
+
+sub deactivate_storage(@) {
+    return 1;
+}
+
+# metad makes each operation atomic, and with_free_name() resolves races for names.
+sub cluster_lock_storage($class, $storeid, $shared, $timeout, $function, @parameters) {
+    return scalar($function->(@parameters));
+}
+
+my $last_status;
+
+sub status($class, $storeid, $scfg, @) {
+    my $action = "get the status of storage '$storeid'";
+    if (my $list = eval { blockctl($action, [qw(drive list)], timeout => $STATUS_TIMEOUT) }) {
+        $last_status = { time => now(), drives => $list->{drives} };
+    } elsif (!$last_status || now() - $last_status->{time} > STATUS_MAX_AGE) {
+        die $@;
+    }
+
+    # Drives that are down report no usage.
+    my @drives = grep { $_->{state} =~ /^(?:up|draining)\z/ } $last_status->{drives}->@*;
+    my $nodes = uniq(map { $_->{node} } @drives) or return (0, 0, 0, 1);
+    my $copies = min($scfg->{'blockd-copies'} // DEFAULT_COPIES, $nodes);
+    my $total = int(sum0(map { $_->{capacity_bytes} } @drives) / $copies);
+    my $used = min($total, int(sum0(map { $_->{used_bytes} } @drives) / $copies));
+    return ($total, $total - $used, $used, 1);
+}
+
+sub get_identity($class, $scfg, $storeid, @) {
+    my $status = blockctl("identify storage '$storeid'", [qw(cluster status)]);
+    return join('/', $status->{cluster}, $scfg->{'blockd-prefix'} // ());
+}
+
+# Volumes
+
+sub parse_volname($class, $volname, @) {
+    my ($name, $kind, $vmid) = $volname =~ /^($VOLNAME)\z/
+        or die "unable to parse blockd volume name '$volname'\n";
+    my $vtype =
+        $class->can('guest_volume_vtype') ? $class->guest_volume_vtype('raw', $name) : 'images';
+    return ($vtype, $name, $vmid, undef, undef, $kind eq 'base' ? 1 : undef, 'raw');
+}
+
+sub list_images($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
+    my ($prefix, @images) = prefix($scfg);
+    my %wanted = map { $_ => 1 } ($vollist // [])->@*;
+    for my $volume (blockctl("list storage '$storeid'", [qw(volume list)])->{volumes}->@*) {
+        my ($volname, undef, $owner) = $volume->{name} =~ /^\Q$prefix\E($VOLNAME)\z/ or next;
+        my $volid = "$storeid:$volname";
+        next if $vollist ? !$wanted{$volid} : defined($vmid) && $owner ne $vmid;
+        push @images,
+            { volid => $volid, vmid => int($owner), size => $volume->{size_bytes}, format => 'raw' };
+    }
+    return \@images;
+}
+
+sub volume_size_info($class, $scfg, $storeid, $volname, $timeout = undef, @) {
+    my $volume = volume_name($scfg, $volname);
+    my @show = (qw(volume show), $volume, '--chunks=0');
+    my $shown = blockctl("get the size of volume $volume", \@show, timeout => $timeout);
+    # Measuring the used space would take seconds.
+    my @info = ($shown->{size_bytes}, 'raw', 0, undef, int($shown->{created_ms} / 1000));
+    return wantarray ? @info : $info[0];
+}
+
+sub volume_has_feature($class, $scfg, $feature, $storeid, $volname, $snapname = undef, @) {
+    my $kind = $snapname ? 'snap' : is_base($volname) ? 'base' : 'current';
+    return ($FEATURES{$feature} // {})->{$kind};
+}
+
+sub alloc_image($class, $storeid, $scfg, $vmid, $format, $volname, $kib, @) {
+    die "unsupported format '$format' - blockd volumes are raw\n" if $format ne 'raw';
+    my @options = (size_option($kib * 1024), copies_option($scfg));
+    my $command = sub($volume) { ("create volume $volume", [qw(volume create), $volume, @options]) };
+    return create_named($storeid, $scfg, $vmid, $volname, $command);
+}
+
+sub free_image($class, $storeid, $scfg, $volname, @) {
+    my $volume = volume_name($scfg, $volname);
+    PVE::Storage::Custom::Blockd::Device::remove_all($volume);
+    my @options = ('--with-snapshots', $volname =~ $TEMPORARY ? '--now' : '--to-trash');
+    blockctl("delete volume $volume", [qw(volume delete), $volume, @options], missing_ok => 1);
+    return undef;
+}
+
+sub volume_resize($class, $scfg, $storeid, $volname, $size, $running, $snapname = undef, @) {
+    my $volume = volume_name($scfg, $volname);
+    die "blockd: cannot resize $volume: snapshots and templates are read-only;"
+        . " fix: clone it, and resize the clone\n"
+        if $snapname || is_base($volname);
+    PVE::Storage::Custom::Blockd::Qemu::grow("$storeid:$volname", $volume, int($size));
+    return 1;
+}
+
+sub rename_volume($class, $scfg, $storeid, $volname, $vmid, $new_volname = undef, @) {
+    my $old = volume_name($scfg, $volname);
+    PVE::Storage::Custom::Blockd::Device::remove_all($old);
+    $vmid = ($class->parse_volname($new_volname))[2] if $new_volname;
+    my $command = sub($new) { ("rename volume $old to $new", [qw(volume rename), $old, $new]) };
+    return "$storeid:" . create_named($storeid, $scfg, $vmid, $new_volname, $command);
+}
+
+# Templates and linked clones
+
+sub create_base($class, $storeid, $scfg, $volname, @) {
+    die "blockd: volume $volname is a template already\n" if is_base($volname);
+    my $base_volname = $volname =~ s/^vm-/base-/r;
+    my ($volume, $base) = map { volume_name($scfg, $_) } $volname, $base_volname;
+    my ($action, $snapshot) = ("convert volume $volume to a template", "$volume\@" . BASE_SNAPSHOT);
+
+    # The rename comes last, so that the guest's configuration is still valid after a failure. An
+    # earlier failure may have left a snapshot with older data.
+    PVE::Storage::Custom::Blockd::Device::remove_all($volume);
+    blockctl($action, [qw(snapshot delete), $snapshot], missing_ok => 1);
+    blockctl($action, [qw(snapshot create), $snapshot]);
+    blockctl($action, [qw(volume rename), $volume, $base]);
+    return $base_volname;
+}
+
+sub clone_image($class, $scfg, $storeid, $volname, $vmid, $snapname = undef, @) {
+    my $source = export_name($scfg, $volname, $snapname);
+    die "blockd: cannot clone volume $source: it is neither a template nor a snapshot;"
+        . " fix: create a full clone\n"
+        if $source !~ /\@/;
+    my $command = sub($volume) { ("clone $source", [qw(volume clone), $source, $volume]) };
+    return create_named($storeid, $scfg, $vmid, undef, $command);
+}
+
+# Access by guests
+
+sub path($class, $scfg, $volname, $storeid = undef, $snapname = undef, @) {
+    my ($vtype, undef, $vmid) = $class->parse_volname($volname);
+    my $export = export_name($scfg, $volname, $snapname);
+    my $path =
+        uses_device($scfg, $volname)
+        ? PVE::Storage::Custom::Blockd::Device::path($export)
+        : PVE::Storage::Custom::Blockd::Qemu::uri($export);
+    return wantarray ? ($path, $vmid, $vtype) : $path;
+}
+
+sub filesystem_path($class, $scfg, $volname, $snapname = undef, @) {
+    return $class->path($scfg, $volname, undef, $snapname);
+}
+
+sub qemu_blockdev_options($class, $scfg, $storeid, $volname, $machine = undef, $options = undef, @) {
+    my $export = export_name($scfg, $volname, $options->{'snapshot-name'});
+    return PVE::Storage::Custom::Blockd::Qemu::blockdev($export) if !uses_device($scfg, $volname);
+    my $device = PVE::Storage::Custom::Blockd::Device::path($export);
+    return { driver => 'host_device', filename => $device };
+}
+
+sub activate_volume($class, $storeid, $scfg, $volname, $snapname = undef, @) {
+    my $export = export_name($scfg, $volname, $snapname);
+    # Any node may read a snapshot.
+    PVE::Storage::Custom::Blockd::Access::acquire("$storeid:$volname", $export) if $export !~ /\@/;
+    PVE::Storage::Custom::Blockd::Device::create($export) if uses_device($scfg, $volname);
+    return 1;
+}
+
+# A volume is detached when its last client exits. This must not affect other nodes, because the
+# source of a migration calls it while the guest runs on the target.
+sub deactivate_volume($class, $storeid, $scfg, $volname, $snapname = undef, @) {
+    my $export = export_name($scfg, $volname, $snapname);
+    PVE::Storage::Custom::Blockd::Device::remove($export);
+    PVE::Storage::Custom::Blockd::Access::release($export) if $export !~ /\@/;
+    return 1;
+}
+
+sub map_volume($class, $storeid, $scfg, $volname, $snapname = undef, @) {
+    return PVE::Storage::Custom::Blockd::Device::create(export_name($scfg, $volname, $snapname));
+}
+
+sub unmap_volume($class, $storeid, $scfg, $volname, $snapname = undef, @) {
+    PVE::Storage::Custom::Blockd::Device::remove(export_name($scfg, $volname, $snapname));
+    return 1;
+}
+
+# Snapshots
+
+my sub snapshot_name($scfg, $volname, $snapname) {
+    return volume_name($scfg, $volname) . "\@$snapname";
+}
+
+sub volume_qemu_snapshot_method(@) {
+    return 'storage';
+}
+
+# A container's writes may still be in the host's page cache.
+sub volume_snapshot_needs_fsfreeze(@) {
+    return 1;
+}
+
+sub volume_snapshot($class, $scfg, $storeid, $volname, $snapname, @) {
+    my $snapshot = snapshot_name($scfg, $volname, $snapname);
+    blockctl("create snapshot $snapshot", [qw(snapshot create), $snapshot]);
+    return undef;
+}
+
+sub volume_snapshot_delete($class, $scfg, $storeid, $volname, $snapname, @) {
+    my $snapshot = snapshot_name($scfg, $volname, $snapname);
+    PVE::Storage::Custom::Blockd::Device::remove($snapshot);
+    blockctl("delete snapshot $snapshot", [qw(snapshot delete), $snapshot], missing_ok => 1);
+    return undef;
+}
+
+sub rename_snapshot($class, $scfg, $storeid, $volname, $old_name, $new_name, @) {
+    my ($old, $new) = map { snapshot_name($scfg, $volname, $_) } $old_name, $new_name;
+    PVE::Storage::Custom::Blockd::Device::remove($old);
+    blockctl("rename snapshot $old", [qw(snapshot rename), $old, $new]);
+    return undef;
+}
+
+# Proxmox VE asks this for all disks of a guest before it rolls back the first.
+sub volume_rollback_is_possible($class, $scfg, $storeid, $volname, $snapname, @) {
+    my $snapshot = snapshot_name($scfg, $volname, $snapname);
+    blockctl("roll back to $snapshot", [qw(snapshot show), $snapshot]);
+    return 1;
+}
+
+sub volume_snapshot_rollback($class, $scfg, $storeid, $volname, $snapname, @) {
+    my $snapshot = snapshot_name($scfg, $volname, $snapname);
+    PVE::Storage::Custom::Blockd::Device::remove(volume_name($scfg, $volname));
+    # Proxmox VE would neither show a safety snapshot nor ever delete it.
+    blockctl("roll back to $snapshot", [qw(volume rollback), $snapshot, '--no-safety-snapshot']);
+    return undef;
+}
+
+sub volume_snapshot_info($class, $scfg, $storeid, $volname, @) {
+    my $volume = volume_name($scfg, $volname);
+    my $list =
+        blockctl("list the snapshots of $volume", [qw(snapshot list), $volume], missing_ok => 1);
+    my %info;
+    for my $snapshot ($list ? $list->{snapshots}->@* : ()) {
+        $info{ $snapshot->{snapshot} } = {
+            id => $snapshot->{id},
+            timestamp => int($snapshot->{created_ms} / 1000),
+            'virtual-size' => $snapshot->{size_bytes},
+        };
+    }
+    return \%info;
+}
+
+# Export and import
+
+sub volume_import_formats($class, $scfg, $storeid, $volname, $snapname, $base, $with_snapshots, @) {
+    return $with_snapshots || defined($base) ? () : ('raw+size');
+}
+
+sub volume_export_formats($class, @parameters) {
+    return $class->volume_import_formats(@parameters);
+}
+
+my sub check_stream_format($volname, $format, $base, $with_snapshots) {
+    die "blockd: cannot transfer volume $volname: only the format raw+size without snapshots is"
+        . " supported\n"
+        if $format ne 'raw+size' || $with_snapshots || defined($base);
+    return;
+}
+
+sub volume_export($class, $scfg, $storeid, $fh, $volname, $format, $snapname, $base, $with, @) {
+    check_stream_format($volname, $format, $base, $with);
+    my $export = export_name($scfg, $volname, $snapname);
+    my $noun = $export =~ /\@/ ? 'snapshot' : 'volume';
+    my $size = blockctl("export $export", [$noun, 'show', $export])->{size_bytes};
+    PVE::Storage::Plugin::write_common_header($fh, $size);
+    blockctl("export $export", [qw(volume export), $export, '-'], local => 1, stdout => $fh);
+    return;
+}
+
+sub volume_import(
+    $class, $scfg, $storeid, $fh, $volname, $format, $snapname, $base, $with, $allow_rename, @
+) {
+    check_stream_format($volname, $format, $base, $with);
+    my $vmid = ($class->parse_volname($volname))[2];
+    my @options = ('--size=' . PVE::Storage::Plugin::read_common_header($fh), copies_option($scfg));
+
+    # blockctl creates the volume before it reads any data, so another name can still be tried.
+    my $import = sub($name) {
+        my $volume = volume_name($scfg, $name);
+        return blockctl(
+            "import volume $volume",
+            [qw(volume import -), $volume, @options],
+            local => 1,
+            stdin => $fh,
+            tolerate => [$allow_rename ? NAME_IN_USE : ()],
+        );
+    };
+    if (!$import->($volname)) {
+        my $kind = is_base($volname) ? 'base' : 'vm';
+        $volname = with_free_name($storeid, $scfg, $vmid, $kind, $import);
+    }
+    $class->volume_snapshot($scfg, $storeid, $volname, BASE_SNAPSHOT) if is_base($volname);
+    return "$storeid:$volname";
+}
+
+1;
