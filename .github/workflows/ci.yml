@@ -57,4 +57,4 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install -y debian-archive-keyring
       - run: >-
           sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" cargo xtask hosts
-          --package packages/blockd-deb/*.deb --next-package packages/test-only-next-version/*.deb
+          --package packages/blockd-deb/blockd_*.deb --next-package packages/test-only-next-version/blockd_*.deb

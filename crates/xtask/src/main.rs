@@ -41,9 +41,9 @@ enum Task {
     Demo,
     /// Build optimized binaries for installation and print their directory
     Dist,
-    /// Build the package for Debian 12 and 13, and print its path
+    /// Build the packages for Debian 12 and 13, and print their paths
     ///
-    /// Build it on Debian 12, because programs that are built on Debian 13 may need its newer C library.
+    /// Build them on Debian 12, because programs that are built on Debian 13 may need its newer C library.
     Package(package::Options),
     /// Test the package and the Ansible collection on booted Debian hosts (needs root)
     ///
@@ -100,7 +100,7 @@ fn run(task: Task) -> Result<()> {
         Task::Verify => verify::run(),
         Task::Demo => demo::run(),
         Task::Dist => binaries::build_dist().map(|dir| println!("{}", dir.display())),
-        Task::Package(options) => package::build(&options).map(|path| println!("{}", path.display())),
+        Task::Package(options) => package::run(&options),
         Task::Hosts(options) => hosts::run(options),
         Task::Guests(options) => guests::run(options),
         Task::Fixtures => record_fixtures(),

@@ -1,6 +1,8 @@
-//! `cargo xtask package`: assembles the Debian package from the programs and the files in `deploy/debian`.
+//! `cargo xtask package`: assembles the Debian packages from the programs and the files in `deploy`.
 //!
 //! The programs need only the C library. A package that is built on Debian 12 therefore also installs on Debian 13.
+
+mod proxmox;
 
 use anyhow::{Context, Result};
 use e2e::binaries::{self, cargo};
@@ -11,12 +13,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const PROGRAMS: [&str; 3] = ["blockd", "metad", "blockctl"];
+const PROGRAMS: [&str; 4] = ["blockd", "metad", "blockctl", "blockd-map"];
 const MAINTAINER: &str = "The blockd authors <blockd@users.noreply.github.com>";
 const NEXT_VERSION_FEATURES: &str = "--features blockd/next-version,metad/next-version";
 
 /// The files of `deploy/debian` that are installed unchanged, each with its destination and mode.
-const FILES: [(&str, &str, u32); 12] = [
+const FILES: [(&str, &str, u32); 16] = [
     ("preinst", "DEBIAN/preinst", 0o755),
     ("postinst", "DEBIAN/postinst", 0o755),
     ("prerm", "DEBIAN/prerm", 0o755),
@@ -25,6 +27,10 @@ const FILES: [(&str, &str, u32); 12] = [
     ("blockd.service", "lib/systemd/system/blockd.service", 0o644),
     ("blockd.socket", "lib/systemd/system/blockd.socket", 0o644),
     ("metad.service", "lib/systemd/system/metad.service", 0o644),
+    ("blockd-map@.service", "lib/systemd/system/blockd-map@.service", 0o644),
+    ("blockd-mapd.socket", "lib/systemd/system/blockd-mapd.socket", 0o644),
+    ("blockd-mapd.service", "lib/systemd/system/blockd-mapd.service", 0o644),
+    ("blockd.rules", "lib/udev/rules.d/55-blockd.rules", 0o644),
     ("sysusers.conf", "usr/lib/sysusers.d/blockd.conf", 0o644),
     ("tmpfiles.conf", "usr/lib/tmpfiles.d/blockd.conf", 0o644),
     ("copyright", "usr/share/doc/blockd/copyright", 0o644),
@@ -58,11 +64,28 @@ pub struct Options {
     pub output: Option<PathBuf>,
 }
 
-/// Builds the package and returns its path.
+impl Options {
+    fn version(&self) -> String {
+        let suffix = if self.next_version { "+next" } else { "" };
+        self.version.clone().unwrap_or(format!("{}{suffix}", env!("CARGO_PKG_VERSION")))
+    }
+
+    fn output(&self) -> PathBuf {
+        self.output.clone().unwrap_or_else(|| binaries::target_dir().join("package"))
+    }
+}
+
+/// Builds the packages `blockd` and `blockd-pve`, and prints their paths.
+pub fn run(options: &Options) -> Result<()> {
+    println!("{}", build(options)?.display());
+    println!("{}", proxmox::build(&options.version(), &source_time()?, &options.output())?.display());
+    Ok(())
+}
+
+/// Builds the package `blockd` and returns its path.
 pub fn build(options: &Options) -> Result<PathBuf> {
     prerequisites::require(&["dpkg-deb", "dpkg-shlibdeps", "strip"])?;
-    let suffix = if options.next_version { "+next" } else { "" };
-    let version = options.version.clone().unwrap_or(format!("{}{suffix}", env!("CARGO_PKG_VERSION")));
+    let version = options.version();
     let architecture = Command::new("dpkg").arg("--print-architecture").run()?.trim().to_owned();
     let bin_dir = programs(options)?;
 
@@ -77,14 +100,7 @@ pub fn build(options: &Options) -> Result<PathBuf> {
     let time = source_time()?;
     tree.add_documents(&version, &time)?;
     tree.add_control(scratch.path(), &version, &architecture)?;
-
-    let output = options.output.clone().unwrap_or_else(|| binaries::target_dir().join("package"));
-    fs::create_dir_all(&output).with_context(|| format!("cannot create {}", output.display()))?;
-    let package = std::path::absolute(output.join(format!("blockd_{version}_{architecture}.deb")))?;
-    let mut dpkg_deb = Command::new("dpkg-deb");
-    dpkg_deb.env("SOURCE_DATE_EPOCH", time).words("--root-owner-group -Zgzip -z6 --build");
-    dpkg_deb.arg(&tree.0).arg(&package).run()?;
-    Ok(package)
+    tree.pack(&options.output().join(format!("blockd_{version}_{architecture}.deb")), &time)
 }
 
 /// Builds the programs if necessary, and returns their directory.
@@ -98,16 +114,27 @@ fn programs(options: &Options) -> Result<PathBuf> {
     // The next version stays out of target/dist, from which people install.
     let (profile, dir) = if options.dev { ("dev", "debug") } else { ("release", "release") };
     let features = if options.next_version { NEXT_VERSION_FEATURES } else { "" };
-    cargo(&format!("build --quiet --bins --profile {profile} -p blockd -p metad -p blockctl {features}"))
+    cargo(&format!("build --quiet --bins --profile {profile} -p blockd -p metad -p blockctl -p mapper {features}"))
         .run_attached()?;
     Ok(binaries::target_dir().join(dir))
 }
 
 /// Returns the time of the source in Unix seconds, so that the same source gives the same package.
-fn source_time() -> Result<String> {
+pub fn source_time() -> Result<String> {
     let time = std::env::var("SOURCE_DATE_EPOCH")
         .or_else(|_| Command::new("git").words("log -1 --format=%ct").run());
     Ok(time.context("outside a git checkout, set SOURCE_DATE_EPOCH")?.trim().to_owned())
+}
+
+/// Returns the file name and the text of a package's changelog.
+fn changelog(version: &str, time: &str) -> Result<(&'static str, String)> {
+    let date = Command::new("date").words(&format!("--utc --rfc-email --date=@{time}")).run()?;
+    let text = format!(
+        "blockd ({version}) stable; urgency=medium\n\n  * NEWS.gz lists the changes in this version.\n\n \
+         -- {MAINTAINER}  {date}"
+    );
+    // Debian expects another name if the version has a revision.
+    Ok((if version.contains('-') { "changelog.Debian" } else { "changelog" }, text))
 }
 
 /// The directory that becomes the package.
@@ -150,16 +177,11 @@ impl Tree {
     }
 
     fn add_documents(&self, version: &str, time: &str) -> Result<()> {
-        let date = Command::new("date").words(&format!("--utc --rfc-email --date=@{time}")).run()?;
-        let changelog = format!(
-            "blockd ({version}) stable; urgency=medium\n\n  * NEWS.gz lists the changes in this version.\n\n \
-             -- {MAINTAINER}  {date}"
-        );
-        // Debian expects another name if the version has a revision.
-        let name = if version.contains('-') { "changelog.Debian" } else { "changelog" };
+        let (name, changelog) = changelog(version, time)?;
         let news = fs::read_to_string("CHANGELOG.md")?;
+        let licenses = third_party_licenses("-p blockd -p metad -p blockctl -p mapper")?;
         for (name, text) in
-            [(name, changelog), ("NEWS", news), ("third-party-licenses", third_party_licenses()?)]
+            [(name, changelog), ("NEWS", news), ("third-party-licenses", licenses)]
         {
             let path = format!("usr/share/doc/blockd/{name}");
             self.write(&path, text, 0o644)?;
@@ -174,22 +196,37 @@ impl Tree {
         fs::write(source.join("debian/control"), "Source: blockd\n\nPackage: blockd\nArchitecture: any\n")?;
         let programs = PROGRAMS.map(|program| self.0.join("usr/bin").join(program));
         let libraries = Command::new("dpkg-shlibdeps").current_dir(source).arg("-O").args(programs).run()?;
-        let size = self.shell("du -sk --apparent-size --exclude=DEBIAN . | cut -f1").run()?;
         let control = fs::read_to_string("deploy/debian/control")?
             .replace("@VERSION@", version)
             .replace("@ARCHITECTURE@", architecture)
             .replace("@MAINTAINER@", MAINTAINER)
-            .replace("@INSTALLED_SIZE@", size.trim())
             .replace("@LIBRARIES@", libraries.trim().trim_start_matches("shlibs:Depends="));
-        self.write("DEBIAN/control", control, 0o644)?;
+        self.write_control(&control)
+    }
+
+    /// Writes the control file and the checksums. The tree must be complete otherwise.
+    fn write_control(&self, control: &str) -> Result<()> {
+        let size = self.shell("du -sk --apparent-size --exclude=DEBIAN . | cut -f1").run()?;
+        self.write("DEBIAN/control", control.replace("@INSTALLED_SIZE@", size.trim()), 0o644)?;
         self.shell("find lib usr -type f | LC_ALL=C sort | xargs md5sum > DEBIAN/md5sums").run().map(drop)
+    }
+
+    /// Writes the tree to the file `package`, and returns that file's absolute path.
+    fn pack(&self, package: &Path, time: &str) -> Result<PathBuf> {
+        let package = std::path::absolute(package)?;
+        let dir = package.with_file_name("");
+        fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        let mut dpkg_deb = Command::new("dpkg-deb");
+        dpkg_deb.env("SOURCE_DATE_EPOCH", time).words("--root-owner-group -Zgzip -z6 --build");
+        dpkg_deb.arg(&self.0).arg(&package).run()?;
+        Ok(package)
     }
 }
 
-/// Lists the libraries that are linked into the programs, followed by the license files that they ship.
-fn third_party_licenses() -> Result<String> {
-    let tree = "tree --edges normal,no-proc-macro --prefix none -p blockd -p metad -p blockctl";
-    let tree = cargo(tree).run()?;
+/// Lists the libraries that are linked into some programs, followed by the license files that they ship.
+/// `packages` selects the programs with cargo's `-p` options.
+pub fn third_party_licenses(packages: &str) -> Result<String> {
+    let tree = cargo(&format!("tree --edges normal,no-proc-macro --prefix none {packages}")).run()?;
     let linked: BTreeSet<Vec<&str>> = tree.lines().map(|line| line.split(' ').take(2).collect()).collect();
     let metadata =
         cargo("metadata --format-version 1 --filter-platform host-tuple").outcome()?.success()?.json()?;

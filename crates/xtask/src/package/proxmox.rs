@@ -1,0 +1,42 @@
+//! The package `blockd-pve`, which contains the Proxmox VE storage plugin of `deploy/proxmox`.
+
+use super::{MAINTAINER, Tree, changelog};
+use anyhow::Result;
+use e2e::Run;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+const SOURCE: &str = "deploy/proxmox";
+
+/// The files other than Perl modules, each with its destination and mode.
+const FILES: [(&str, &str, u32); 7] = [
+    ("debian/postinst", "DEBIAN/postinst", 0o755),
+    ("debian/postrm", "DEBIAN/postrm", 0o755),
+    ("debian/triggers", "DEBIAN/triggers", 0o644),
+    ("debian/blockd-pve-reconnect.service", "lib/systemd/system/blockd-pve-reconnect.service", 0o644),
+    ("debian/blockd.conf", "lib/systemd/system/blockd.service.d/blockd-pve.conf", 0o644),
+    ("debian/copyright", "usr/share/doc/blockd-pve/copyright", 0o644),
+    ("bin/reconnect", "usr/libexec/blockd-pve/reconnect", 0o755),
+];
+
+/// Builds the package in the directory `output`, and returns its path.
+pub fn build(version: &str, time: &str, output: &Path) -> Result<PathBuf> {
+    let (source, scratch) = (Path::new(SOURCE), tempfile::tempdir()?);
+    let tree = Tree(scratch.path().join("blockd-pve"));
+    for (file, destination, mode) in FILES {
+        tree.write(destination, fs::read(source.join(file))?, mode)?;
+    }
+    let modules = Command::new("find").current_dir(source.join("lib")).words("PVE -name *.pm").run()?;
+    for module in modules.lines() {
+        tree.write(&format!("usr/share/perl5/{module}"), fs::read(source.join("lib").join(module))?, 0o644)?;
+    }
+    let (name, text) = changelog(version, time)?;
+    let path = format!("usr/share/doc/blockd-pve/{name}");
+    tree.write(&path, text.replace("NEWS.gz", "/usr/share/doc/blockd/NEWS.gz"), 0o644)?;
+    tree.shell(&format!("gzip -9n {path}")).run()?;
+
+    let control = fs::read_to_string(source.join("debian/control"))?;
+    tree.write_control(&control.replace("@VERSION@", version).replace("@MAINTAINER@", MAINTAINER))?;
+    tree.pack(&output.join(format!("blockd-pve_{version}_all.deb")), time)
+}
