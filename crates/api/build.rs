@@ -5,6 +5,7 @@ use std::error::Error;
 const FILES: &[&str] = &[
     "blockd/error.proto",
     "blockd/node.proto",
+    "blockd/provisioning.proto",
     "blockd/cluster.proto",
     "blockd/access.proto",
     "blockd/raft.proto",

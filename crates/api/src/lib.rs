@@ -6,6 +6,7 @@
 //! | File | Caller and server | Purpose |
 //! | --- | --- | --- |
 //! | `cluster.proto` | blockctl to metad | Cluster, node, drive, volume and snapshot management |
+//! | `provisioning.proto` | The CSI driver to metad | The messages that publish and retire volumes |
 //! | `access.proto` | blockctl and daemons to metad | Creating or joining a cluster, and renewing certificates |
 //! | `admin.proto` | blockctl to blockd | Status, drives and shutdown of one node |
 //! | `devices.proto` | blockctl and blockd-map to blockd | vhost-user-blk sockets and kernel block devices |

@@ -98,6 +98,7 @@ pub fn run<C: StateMachine>(
         boot_id: boot_id().context("cannot read the kernel's boot id")?,
         seed: daemon::random_u64().context("cannot get random bytes from the kernel")?,
     });
+    let nbd_address = nbd_address(config, &listeners, &data.address)?;
     let (tls, encrypt) = (member.metad.tls().clone(), config.encrypt_replication);
     let handshaker = Handshaker::start(tls, encrypt, data.listener, listeners.nbd_port, to_shard.clone())
         .context("cannot start the handshake thread")?;
@@ -111,6 +112,7 @@ pub fn run<C: StateMachine>(
         name: member.registration.name.clone(),
         data_address: data.address.to_string(),
         nbd_socket: config.nbd_socket.display().to_string(),
+        nbd_address,
         started,
     });
     let control = runtime.handle().clone();
@@ -218,6 +220,18 @@ fn bind_listeners(
         admin_port: port("admin.addr", config.admin_address.as_ref())
             .map_err(|e: anyhow::Error| e.context("cannot listen on admin_address"))?,
     })
+}
+
+/// Returns the address at which remote NBD clients reach the node, or an empty string. A wildcard is replaced with the
+/// host of `data_address`, which the node's certificate also names.
+fn nbd_address(config: &Config, listeners: &Listeners, data_address: &Address) -> anyhow::Result<String> {
+    let (Some(configured), Some(listener)) = (&config.nbd_tcp, &listeners.nbd_port) else {
+        return Ok(String::new());
+    };
+    let bound = listener.local_addr().context("cannot read the address of nbd_tcp")?;
+    Ok(if bound.ip().is_unspecified() { data_address } else { configured }
+        .with_port(bound.port())
+        .to_string())
 }
 
 /// Builds the registration request, without node id, cluster id and process number.

@@ -20,6 +20,7 @@ use crate::rpc::dry_run::WithDryRuns;
 use crate::rpc::leadership::Leadership;
 use crate::rpc::members::Members;
 use crate::rpc::node::NodeRpc;
+use crate::rpc::provisioning::NbdAddresses;
 use crate::rpc::raft::RaftRpc;
 use anyhow::{Context, anyhow};
 use api::v1::cluster_service_server::ClusterServiceServer;
@@ -124,10 +125,11 @@ impl Metad {
             db,
             snapshots: snapshots.clone(),
         };
-        let admin = Metad::routes(&driver, &members, &backups);
+        let nbd_addresses = NbdAddresses::default();
+        let admin = Metad::routes(&driver, &members, &backups, nbd_addresses.clone());
         Ok(Metad {
             running: Running { driver: driver.clone(), members, backups, admin },
-            node: NodeRpc { driver, leadership },
+            node: NodeRpc { driver, leadership, nbd_addresses },
             peers: RaftRpc::new(transport, elections.clone(), raft.clone(), snapshots),
             elections,
             follow,
@@ -137,9 +139,15 @@ impl Metad {
     }
 
     /// Returns the services for administrators, which both the local socket and the TCP port offer.
-    fn routes(driver: &Driver, members: &Members, backups: &Backups) -> axum::Router {
+    fn routes(
+        driver: &Driver,
+        members: &Members,
+        backups: &Backups,
+        nbd_addresses: NbdAddresses,
+    ) -> axum::Router {
         let (driver, members, backups) = (driver.clone(), members.clone(), backups.clone());
-        let cluster = ClusterRpc { driver, leadership: members.leadership.clone(), members, backups };
+        let cluster =
+            ClusterRpc { driver, leadership: members.leadership.clone(), members, backups, nbd_addresses };
         let cluster = ClusterServiceServer::new(cluster)
             .max_decoding_message_size(api::MESSAGE_MAX)
             .max_encoding_message_size(api::MESSAGE_MAX);

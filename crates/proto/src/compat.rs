@@ -15,8 +15,10 @@ pub struct FeatureLevel(pub u16);
 impl FeatureLevel {
     /// The formats of the first release.
     pub const FIRST: FeatureLevel = FeatureLevel(1);
+    /// Adds the role `provisioner`, publications and retired volumes.
+    pub const PROVISIONING: FeatureLevel = FeatureLevel(2);
     /// The newest level that this release defines.
-    pub const NEWEST: FeatureLevel = FeatureLevel::FIRST;
+    pub const NEWEST: FeatureLevel = FeatureLevel::PROVISIONING;
     /// The level of the cargo feature `next-version`, which exists only to test upgrades.
     pub const NEXT_VERSION: FeatureLevel = FeatureLevel(FeatureLevel::NEWEST.0 + 1);
 }

@@ -59,18 +59,20 @@ impl Command {
 /// Create a user, and write its key and certificate to a directory.
 ///
 /// The key is generated here and is not sent to the cluster. QEMU and libnbd can use the directory as it is. For
-/// an administrator, it also contains a configuration file for `blockctl --config`.
+/// an administrator or a provisioner, it also contains a configuration file for `blockctl --config`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "user create ann --output ann",
+    "user create k8s --role provisioner --output k8s",
     "user create backup --role nbd --output /etc/pki/blockd --ttl 365d",
 ))]
 pub struct Create {
     /// Name of the user.
     name: String,
-    /// The user's role: `admin` administers the cluster, and `nbd` only opens volumes that are granted to it
+    /// The user's role: `admin` administers the cluster, `nbd` only opens volumes that are granted to it, and
+    /// `provisioner`, for the Kubernetes driver, manages and opens the volumes that it has created or was granted
     /// [default: admin, or with --replace the user's present role]
-    #[arg(long, value_parser = ["admin", "nbd"])]
+    #[arg(long, value_parser = ["admin", "nbd", "provisioner"])]
     role: Option<String>,
     /// Directory for the files. It is created if necessary.
     #[arg(long, value_name = "DIR")]
@@ -121,10 +123,12 @@ impl Create {
         let authorities = credential.authorities().iter().map(pki::Certificate::pem).collect();
         let mut texts = vec![credential.key().pem(), credential.certificate().pem(), authorities];
         let mut text = format!("Created user {name} with role {role} in {}", output.display());
-        if role == "admin" {
+        if role != "nbd" {
             let endpoints =
                 metads.into_iter().filter(|metad| metad.voter).map(|metad| metad.address).collect();
             texts.push(Config { endpoints, certificates: ".".into() }.to_toml());
+        }
+        if role == "admin" {
             text += &format!(
                 "\nTo use it, run: blockctl --config {} cluster status",
                 output.join(CONFIG_FILE).display()

@@ -30,6 +30,8 @@ pub struct NodeInfo {
     pub data_address: String,
     /// Path of the NBD socket.
     pub nbd_socket: String,
+    /// The address at which remote NBD clients reach the node. Empty if its port is closed.
+    pub nbd_address: String,
     /// When the process started.
     pub started: Instant,
 }

@@ -225,13 +225,15 @@ impl Member {
         }
     }
 
-    /// Forwards the leader's watch stream to the shard, reconnecting whenever it ends. Never returns.
-    pub async fn watch_loop(self: Arc<Self>) {
+    /// Forwards the leader's watch stream to the shard, reconnecting whenever it ends. Never returns. The leader
+    /// learns `nbd_address` from the request.
+    pub async fn watch_loop(self: Arc<Self>, nbd_address: String) {
         // Registration checks the feature level. Before that, the updates might not be decodable.
         let mut registered = self.registered.subscribe();
         let _ = registered.wait_for(Option::is_some).await;
         loop {
-            let request = WatchRequest { node: self.node.0, process: self.process.0 };
+            let request =
+                WatchRequest { node: self.node.0, process: self.process.0, nbd_address: nbd_address.clone() };
             match self.metad.watch(request).await {
                 Ok(mut stream) => loop {
                     match stream.message().await {

@@ -331,8 +331,11 @@ impl MetadClient {
     /// # Errors
     /// Fails if metad refuses the request or if no leader responds within two seconds.
     pub async fn watch(&self, request: WatchRequest) -> Result<Streaming<WatchEvent>, CallError> {
-        self.with_leader(Duration::from_secs(2), |c| async move { node_service(c).watch(request).await })
-            .await
+        self.with_leader(Duration::from_secs(2), |channel| {
+            let request = request.clone();
+            async move { node_service(channel).watch(request).await }
+        })
+        .await
     }
 }
 

@@ -61,7 +61,7 @@ pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
     runtime.block_on(async move {
         let Setup { member, info, mut from_shard, vhost_user, admin_socket, admin_port, log, config } = setup;
         tokio::spawn(member.clone().registration_loop());
-        tokio::spawn(member.clone().watch_loop());
+        tokio::spawn(member.clone().watch_loop(info.nbd_address.clone()));
         super::upkeep::spawn(&member);
         admin_socket.set_nonblocking(true)?;
         let socket = tokio_stream::wrappers::UnixListenerStream::new(tokio::net::UnixListener::from_std(

@@ -182,6 +182,9 @@ pub enum AdminRequest {
     /// Starts measuring a volume's space usage, or returns the progress of the measurement `request`.
     VolumeSpace { name: String, request: RequestId },
 
+    /// Publishes, claims or retires a volume for a container orchestrator.
+    Provision { name: String, action: crate::provisioning::Action },
+
     // Clones.
     /// Clones a snapshot of `source`, or its current contents if `snapshot` is `None`.
     VolumeClone {

@@ -7,6 +7,7 @@
 //! A released [`Op`] variant never changes its encoding or its effect. New variants go at the end of the enum, and
 //! get their level in [`Op::level`]. See `docs/internals/compatibility.md`.
 
+use crate::state::access::{AccessOp, Role};
 use crate::state::model::{Class, ClassChange, DownCause, Fill, PolicyId, Quota};
 use crate::state::settings::Setting;
 use proto::compat::{Build, FeatureLevel, SUPPORTED};
@@ -422,7 +423,7 @@ pub enum Op {
     /// Releases a node that is down from its state directory, so that a reinstalled host can register as it.
     NodeReadmit { node: NodeId },
     /// Changes who has access to the cluster.
-    Access(crate::access::AccessOp),
+    Access(AccessOp),
     /// Starts or ends the maintenance of a node.
     NodeMaintenance { node: NodeId, on: bool },
 
@@ -431,6 +432,9 @@ pub enum Op {
     NodeBuild { node: NodeId, build: Build },
     /// Raises the feature level, unless the level is held or a node's recorded program does not support it.
     LevelRaise { to: FeatureLevel },
+
+    /// Publishes, claims or retires a volume for a container orchestrator.
+    Provision { volume: VolumeId, action: crate::provisioning::Action },
 
     // New operations go above this one, which must stay last.
     /// The operation that only the test version knows.
@@ -441,11 +445,15 @@ pub enum Op {
 impl Op {
     /// Returns the feature level that introduced this operation. The leader does not propose it at a lower level.
     pub fn level(&self) -> FeatureLevel {
-        #[cfg(any(test, feature = "next-version"))]
-        if *self == Op::NextVersion {
-            return FeatureLevel::NEXT_VERSION;
+        match self {
+            #[cfg(any(test, feature = "next-version"))]
+            Op::NextVersion => FeatureLevel::NEXT_VERSION,
+            Op::Provision { .. } => FeatureLevel::PROVISIONING,
+            Op::Access(AccessOp::UserCreate { user, .. }) if user.role == Role::Provisioner => {
+                FeatureLevel::PROVISIONING
+            }
+            _ => FeatureLevel::FIRST,
         }
-        FeatureLevel::FIRST
     }
 }
 

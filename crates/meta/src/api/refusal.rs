@@ -224,6 +224,8 @@ pub enum AdminRefusal {
     TrashedHasClones { name: String, clones: Vec<String> },
     /// A change of access was refused.
     Access(crate::access::AccessRefusal),
+    /// A request for a container orchestrator was refused.
+    Provisioning(crate::provisioning::ProvisioningRefusal),
 }
 
 impl AdminRefusal {
@@ -234,6 +236,7 @@ impl AdminRefusal {
             AdminRefusal::ClusterExists { .. } => 1002,
             AdminRefusal::BadToken => 1003,
             AdminRefusal::Access(refusal) => refusal.codes().0,
+            AdminRefusal::Provisioning(refusal) => refusal.codes().0,
             AdminRefusal::UnknownSetting { .. } => 1004,
             AdminRefusal::BadSetting { .. } | AdminRefusal::BadSwitch { .. } => 1005,
             AdminRefusal::WarnAboveFull { .. } => 1076,
@@ -368,6 +371,7 @@ impl AdminRefusal {
             | AdminRefusal::GroupNotReady { .. } => exit::FAILURE,
             AdminRefusal::TooManySnapshots { .. } | AdminRefusal::QuotaFull { .. } => exit::FULL,
             AdminRefusal::Access(refusal) => refusal.codes().1,
+            AdminRefusal::Provisioning(refusal) => refusal.codes().1,
             AdminRefusal::OutcomeUnknown => exit::UNKNOWN_OUTCOME,
         }
     }

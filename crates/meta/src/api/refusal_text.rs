@@ -16,6 +16,7 @@ impl AdminRefusal {
             AdminRefusal::ClusterExists { name } => format!("Cluster {name} already exists"),
             AdminRefusal::BadToken => "Invalid join token".into(),
             AdminRefusal::Access(refusal) => refusal.text().0,
+            AdminRefusal::Provisioning(refusal) => refusal.text().0,
             AdminRefusal::UnknownSetting { key, .. } => format!("Unknown setting \"{key}\""),
             AdminRefusal::BadSetting { key, value, .. } | AdminRefusal::BadSwitch { key, value } => {
                 format!("Invalid value \"{value}\" for {key}")
@@ -178,6 +179,7 @@ impl AdminRefusal {
             AdminRefusal::ClusterExists { .. } => "a cluster can be initialized only once".into(),
             AdminRefusal::BadToken => "the token has expired or has already been used".into(),
             AdminRefusal::Access(refusal) => refusal.text().1.into(),
+            AdminRefusal::Provisioning(refusal) => refusal.text().1.into(),
             AdminRefusal::UnknownSetting { known, .. } => format!("valid settings are {}", known.join(", ")),
             AdminRefusal::BadSetting { low, high, .. } => {
                 format!("the value must be between {low} and {high}")
@@ -354,6 +356,7 @@ impl AdminRefusal {
                 "create another on a host of the cluster: blockctl cluster token".into()
             }
             AdminRefusal::Access(refusal) => refusal.text().2,
+            AdminRefusal::Provisioning(refusal) => refusal.text().2,
             AdminRefusal::UnknownSetting { .. } => "blockctl cluster config get".into(),
             AdminRefusal::BadSetting { key, low, .. } => {
                 // Remove spaces, so that the value is a single shell word.

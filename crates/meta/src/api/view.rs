@@ -365,6 +365,10 @@ pub struct VolumeView {
     pub quota: Option<Quota>,
     /// The users that may open the volume over TCP, each with whether it may only read.
     pub grants: Vec<(String, bool)>,
+    /// The hosts of a container orchestrator that may use the volume.
+    pub publication: Option<crate::provisioning::Publication>,
+    /// The name under which the volume was deleted, if it remains only for its snapshots.
+    pub retired_name: Option<String>,
     /// The number of known bad blocks on all drives.
     pub bad_blocks: u64,
 }
@@ -614,6 +618,10 @@ pub struct VolumeListEntry {
     pub unhealthy_chunks: u32,
     /// The node on which a guest is attached.
     pub attached: Option<NodeId>,
+    /// The hosts to which the volume is published.
+    pub published_to: Vec<String>,
+    /// The name under which the volume was deleted, if it remains only for its snapshots.
+    pub retired_name: Option<String>,
 }
 
 /// A formatted entry of the event log.

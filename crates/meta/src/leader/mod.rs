@@ -28,6 +28,7 @@ mod dry_run;
 mod liveness;
 pub(crate) mod planner;
 mod policy;
+mod provisioners;
 mod recovery;
 mod requests;
 pub mod service;

@@ -12,6 +12,7 @@ use crate::api::validate::{check_chunk_shift, check_copies, check_name, check_si
 use crate::leader::closing::Arrival;
 use crate::leader::liveness::LastHeartbeat;
 use crate::leader::planner::placement::{Candidate, Placer};
+use crate::leader::provisioners;
 use crate::leader::service::{Service, Token};
 use crate::state::MetaState;
 use crate::state::chunks::Chunks;
@@ -240,6 +241,13 @@ impl Service {
         if let Some(Response::Admin(response)) = id.and_then(|id| state.cached_response(id)) {
             return self.on_admin_result(state, token, response);
         }
+        let restricted = self.callers.get(&token).and_then(|caller| state.access().restricted_user(caller));
+        let restricted = restricted.map(String::from);
+        if let Some(Err(refusal)) =
+            restricted.as_ref().map(|user| provisioners::authorize(state, user, &arrival.request))
+        {
+            return self.respond_to_admin(token, Err(refusal));
+        }
         let Some(Arrival { request, .. }) = self.delay_while_closing(state, arrival) else { return };
         if let AdminRequest::SnapshotCreate { .. } = request {
             return self.snapshot_request(state, token, id, request);
@@ -248,7 +256,12 @@ impl Service {
             return self.fork_request(state, token, id, request);
         }
         match self.admin_decision(state, request) {
-            Ok(Decided::Answer(response)) => self.respond_to_admin(token, Ok(response)),
+            Ok(Decided::Answer(mut response)) => {
+                restricted
+                    .into_iter()
+                    .for_each(|user| provisioners::hide_others(state, &user, &mut response));
+                self.respond_to_admin(token, Ok(response));
+            }
             Ok(Decided::Command(op)) => {
                 self.propose_for_admin(token, id, op);
             }
@@ -316,6 +329,9 @@ impl Service {
             | AdminRequest::Discard { .. }
             | AdminRequest::DriveLost { .. }
             | AdminRequest::NodeRejoin { .. } => command(recovery_command(request)),
+            AdminRequest::Provision { name, action } => {
+                command(Op::Provision { volume: find_volume(state, &name)?, action })
+            }
             AdminRequest::VolumeFlatten { name } => command(flatten(state, &name)?),
             AdminRequest::JobCancel { job } => command(Op::JobCancel { job }),
             AdminRequest::Balance => command(Op::Balance),

@@ -188,7 +188,7 @@ pub struct Service {
     /// Internal proposals in flight. At most one is in flight for each key.
     pub(crate) internal: BTreeMap<Proposal, ProposalKey>,
     /// The callers of the admin requests that await a response.
-    callers: BTreeMap<Token, String>,
+    pub(crate) callers: BTreeMap<Token, String>,
     effects: VecDeque<ServiceEffect>,
     pub(crate) liveness: Liveness,
     pub(crate) resyncs: Resyncs,

@@ -114,6 +114,7 @@ pub enum EventKind {
     Access(crate::access::AccessEvent),
     NodeMaintenance { name: String, on: bool },
     LevelRaised { from: FeatureLevel, to: FeatureLevel },
+    Provisioning(crate::provisioning::ProvisioningEvent),
     // New events go above this one, which must stay last.
     #[cfg(any(test, feature = "next-version"))]
     NextVersion,
@@ -125,6 +126,7 @@ impl EventKind {
     pub fn name(&self) -> &'static str {
         match self {
             EventKind::Access(event) => event.name(),
+            EventKind::Provisioning(event) => event.name(),
             EventKind::ClusterCreated { .. } => "ClusterCreated",
             EventKind::SettingChanged { .. } => "SettingChanged",
             EventKind::ClockJumped { .. } => "ClockJumped",
@@ -232,6 +234,7 @@ impl fmt::Display for EventKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             EventKind::Access(event) => event.fmt(f),
+            EventKind::Provisioning(event) => event.fmt(f),
             EventKind::ClusterCreated { name } => write!(f, "Created cluster {name}"),
             EventKind::SettingChanged { key, value } => write!(f, "Set {key} to {value}"),
             EventKind::ClockJumped { from_ms, to_ms } => write!(

@@ -23,6 +23,7 @@ pub mod event;
 mod index;
 pub mod model;
 mod persist;
+pub mod provisioning;
 pub mod recovery;
 pub mod rows;
 pub mod settings;
@@ -88,6 +89,7 @@ pub struct MetaState {
     /// Removed drives and the time of removal (Unix ms). They cannot rejoin without being reformatted.
     pub(crate) removed: BTreeMap<DriveId, u64>,
     access: access::Access,
+    usages: BTreeMap<VolumeId, provisioning::Usage>,
     pub(crate) index: Index,
     /// The rows changed by the command being applied.
     dirty: BTreeSet<Key>,
@@ -121,6 +123,7 @@ impl PartialEq for MetaState {
             && self.found == other.found
             && self.removed == other.removed
             && self.access == other.access
+            && self.usages == other.usages
             && self.index == other.index
     }
 }
@@ -149,6 +152,7 @@ impl MetaState {
         let response = cached.unwrap_or_else(|| {
             let last_event = self.header.last_event;
             let response = self.dispatch_op(command.at_ms, &command.op);
+            self.grant_to_creator(command, &response);
             self.attribute_events(command, &response, last_event);
             if let Some(request) = command.request {
                 self.cache_response(request, &response);

@@ -28,6 +28,7 @@ impl MetaState {
             Key::Policy(p) => self.policies.get(&p).map(encode),
             Key::PolicyUse(v, p) => self.policy_bindings.get(&(v, p)).map(encode),
             Key::Quota(v) => self.quotas.get(&v).map(encode),
+            Key::Usage(v) => self.usages.get(&v).map(encode),
             Key::Branch(b) => self.branches.get(&b).map(encode),
             Key::Chunks(b, page) => self.chunks.get(&b)?.row(page),
             Key::Staleness(b, page) => self.staleness.get(&(b, page)).map(encode),
@@ -75,6 +76,7 @@ impl MetaState {
             .chain(self.found.keys().map(|(b, d)| Key::Found(*b, *d)))
             .chain(self.removed.keys().map(|d| Key::Removed(*d)))
             .chain(self.has_access_row().then_some(Key::Access))
+            .chain(self.usages.keys().map(|v| Key::Usage(*v)))
             .map(|k| Row {
                 table: k.table(),
                 key: k.bytes(),
@@ -114,6 +116,9 @@ impl MetaState {
             chunks.load(page, &value).ok_or_else(refused)?;
         }
         state.rebuild_index()?;
+        if !state.usages.keys().all(|volume| state.volumes.contains_key(volume)) {
+            return Err(LoadError::Inconsistent("an unknown volume is published or retired"));
+        }
         state.changelog = ChangeLog::starting_at(state.header.applied);
         Ok(state)
     }
@@ -129,6 +134,7 @@ impl MetaState {
             Key::Policy(p) => drop(self.policies.insert(p, decode(value)?)),
             Key::PolicyUse(v, p) => drop(self.policy_bindings.insert((v, p), decode(value)?)),
             Key::Quota(v) => drop(self.quotas.insert(v, decode(value)?)),
+            Key::Usage(v) => drop(self.usages.insert(v, decode(value)?)),
             Key::Branch(b) => drop(self.branches.insert(b, decode(value)?)),
             Key::Chunks(..) => return None,
             Key::Staleness(b, page) => drop(self.staleness.insert((b, page), decode(value)?)),

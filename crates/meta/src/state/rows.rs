@@ -59,10 +59,12 @@ pub enum Table {
     Removed = 24,
     /// The single row of authorities, tokens, metads and users.
     Access = 41,
+    /// The publication or retirement of a volume, by volume.
+    Usages = 42,
 }
 impl Table {
     /// Every table.
-    pub const ALL: [Table; 23] = [
+    pub const ALL: [Table; 24] = [
         Table::Header,
         Table::Settings,
         Table::Nodes,
@@ -86,6 +88,7 @@ impl Table {
         Table::Found,
         Table::Removed,
         Table::Access,
+        Table::Usages,
     ];
     /// Returns the table with the given on-disk number.
     pub fn from_number(n: u8) -> Option<Table> {
@@ -159,6 +162,7 @@ pub(crate) enum Key {
     Found(BranchId, DriveId),
     Removed(DriveId),
     Access,
+    Usage(VolumeId),
 }
 
 impl Key {
@@ -183,6 +187,7 @@ impl Key {
             Key::PolicyUse(..) => Table::PolicyBindings,
             Key::Quota(_) => Table::Quotas,
             Key::Access => Table::Access,
+            Key::Usage(_) => Table::Usages,
             Key::Recovery => Table::Recovery,
             Key::Frozen(_) => Table::Frozen,
             Key::Found(..) => Table::Found,
@@ -195,7 +200,7 @@ impl Key {
             Key::Head | Key::Settings | Key::Recovery | Key::Access => vec![0],
             Key::Node(n) => n.0.to_be_bytes().to_vec(),
             Key::Drive(d) | Key::Removed(d) => d.0.to_be_bytes().to_vec(),
-            Key::Volume(v) | Key::Trash(v) | Key::Quota(v) => v.0.to_be_bytes().to_vec(),
+            Key::Volume(v) | Key::Trash(v) | Key::Quota(v) | Key::Usage(v) => v.0.to_be_bytes().to_vec(),
             Key::Branch(b) | Key::Frozen(b) => b.0.to_be_bytes().to_vec(),
             Key::Found(b, d) => [b.0.to_be_bytes(), d.0.to_be_bytes()].concat(),
             Key::Chunks(b, page) | Key::Staleness(b, page) => {
@@ -247,6 +252,7 @@ impl Key {
             }
             Table::Jobs => Key::Job(JobId(be64(key)?)),
             Table::Access => Key::Access,
+            Table::Usages => Key::Usage(VolumeId(be64(key)?)),
             Table::Recovery => Key::Recovery,
             Table::Frozen => Key::Frozen(BranchId(be64(key)?)),
             Table::Removed => Key::Removed(DriveId(be64(key)?)),

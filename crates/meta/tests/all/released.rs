@@ -38,6 +38,7 @@ fn released_rows_are_unchanged() {
     check_row::<model::Snapshot>("row-snapshot");
     check_row::<model::Job>("row-job");
     check_row::<meta::access::Access>("row-access");
+    check_row::<meta::provisioning::Usage>("row-usage");
     check_row::<event::EventRecord>("row-event");
     check_row::<meta::Recovery>("row-recovery");
     check_row::<proto::inventory::BranchInventory>("row-found");

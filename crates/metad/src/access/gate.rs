@@ -22,6 +22,25 @@ pub const CALLER_HEADER: &str = "blockd-caller";
 /// The path of the call that every metad answers by itself.
 pub const METAD_PATH: &str = "/blockd.v1.ClusterService/Metad";
 
+/// The calls of `ClusterService` that a provisioner may make. The leader confines them to its own volumes.
+const PROVISIONER_CALLS: [&str; 15] = [
+    "CreateVolume",
+    "CloneVolume",
+    "ListVolumes",
+    "ShowVolume",
+    "WaitVolume",
+    "ResizeVolume",
+    "CreateSnapshots",
+    "ListSnapshots",
+    "ShowSnapshot",
+    "PublishVolume",
+    "UnpublishVolume",
+    "ClaimVolume",
+    "RetireVolume",
+    "ReleaseSnapshot",
+    "DescribeStorage",
+];
+
 /// A client that has presented a certificate of the cluster.
 #[derive(Debug)]
 pub struct Peer {
@@ -124,8 +143,10 @@ enum Need {
     Node,
     Daemon,
     Metad,
-    /// Like `Admin`, but a metad need not be known yet.
+    /// Like `Provisioner`, but a metad need not be known yet.
     Identify,
+    /// Like `Admin`, but also for provisioners.
+    Provisioner,
     Admin,
 }
 
@@ -137,19 +158,25 @@ impl Need {
             METAD_PATH => Need::Identify,
             _ if path.starts_with("/blockd.v1.NodeService/") => Need::Node,
             _ if path.starts_with("/blockd.v1.RaftService/") => Need::Metad,
-            _ => Need::Admin,
+            _ => match path.strip_prefix("/blockd.v1.ClusterService/") {
+                Some(call) if PROVISIONER_CALLS.contains(&call) => Need::Provisioner,
+                _ => Need::Admin,
+            },
         }
     }
 
     /// Fails unless this kind of subject may make the call.
     fn check(self, subject: &Subject, roster: &Roster) -> Result<(), Status> {
-        let is_nbd = |name| roster.access.users().get(name).is_some_and(|user| user.role != Role::Admin);
+        // An unknown user is refused afterwards, because of its standing.
+        let role = |name| roster.access.users().get(name).map_or(Role::Admin, |user| user.role);
         match (self, subject) {
-            (Need::Anyone, _)
-            | (Need::Node | Need::Daemon, Subject::Node(_))
-            | (Need::Daemon | Need::Metad | Need::Identify | Need::Admin, Subject::Metad(_)) => Ok(()),
-            (Need::Identify | Need::Admin, Subject::User(name)) if !is_nbd(name) => Ok(()),
-            (Need::Identify | Need::Admin, _) => Err(forbidden(subject, "administer the cluster")),
+            (Need::Anyone, _) | (Need::Node | Need::Daemon, Subject::Node(_)) => Ok(()),
+            (_, Subject::Metad(_)) if self != Need::Node => Ok(()),
+            (Need::Admin, Subject::User(name)) if role(name) == Role::Admin => Ok(()),
+            (Need::Identify | Need::Provisioner, Subject::User(name)) if role(name) != Role::Nbd => Ok(()),
+            (Need::Identify | Need::Provisioner | Need::Admin, _) => {
+                Err(forbidden(subject, "administer the cluster"))
+            }
             (Need::Node | Need::Daemon, _) => Err(forbidden(subject, "act as a node")),
             (Need::Metad, _) => Err(forbidden(subject, "act as a metad")),
         }
@@ -182,7 +209,7 @@ impl Gate {
     pub fn is_member(&self, peer: &Peer) -> bool {
         let roster = self.driver.roster();
         match (roster.standing(&peer.subject, peer.key), &peer.subject) {
-            (Standing::Good, Subject::User(_)) => Need::Admin.check(&peer.subject, &roster).is_ok(),
+            (Standing::Good, Subject::User(_)) => Need::Provisioner.check(&peer.subject, &roster).is_ok(),
             (Standing::Good, _) => true,
             (Standing::Unknown, Subject::Metad(_)) => self.leadership.check().is_err(),
             _ => false,
@@ -208,7 +235,7 @@ impl Gate {
         }
         let account = request.headers().get(CALLER_HEADER).and_then(|value| value.to_str().ok());
         let name = match (&peer.subject, account) {
-            (Subject::Metad(id), Some(account)) if need == Need::Admin => {
+            (Subject::Metad(id), Some(account)) if matches!(need, Need::Admin | Need::Provisioner) => {
                 format!("{account:.32}@{}", roster.access.metads()[id].name)
             }
             (Subject::Node(id), _) if roster.nodes.contains_key(id) => format!("node/{}", roster.nodes[id].0),

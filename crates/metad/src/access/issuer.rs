@@ -106,8 +106,10 @@ impl Issuer {
     pub async fn create_user(&self, request: v1::CreateUserRequest) -> Result<Certificates, Status> {
         let v1::CreateUserRequest { name, role, public_key, ttl_ms, replace, request_id } = request;
         meta::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
-        let role = [Role::Admin, Role::Nbd].into_iter().find(|known| known.to_string() == role);
-        let role = role.ok_or_else(|| Status::invalid_argument("the role must be admin or nbd"))?;
+        let role =
+            [Role::Admin, Role::Nbd, Role::Provisioner].into_iter().find(|known| known.to_string() == role);
+        let role =
+            role.ok_or_else(|| Status::invalid_argument("the role must be admin, nbd or provisioner"))?;
         let expires_ms = wall_ms() + ttl_ms.min(TTL_MAX_MS);
         let expires = SystemTime::UNIX_EPOCH + Duration::from_millis(expires_ms);
         let roster = self.roster().await?;

@@ -10,6 +10,7 @@ use super::leadership::Leadership;
 use super::members::Members;
 use super::node::shutting_down;
 use super::policies;
+use super::provisioning::NbdAddresses;
 use super::snapshots;
 use super::space;
 use super::stale;
@@ -20,6 +21,7 @@ use api::v1::{self, Done, ErrorDetail};
 use daemon::wall_ms;
 use meta::access::AccessOp;
 use meta::admin::ShrinkOptions;
+use meta::provisioning::Action;
 use meta::view::StopImpactView;
 use meta::{AdminRefusal, AdminRequest, AdminResponse, Class, ClassChange};
 use proto::{BranchId, ChunkIndex, DriveId, JobId, NodeId, exit};
@@ -32,6 +34,7 @@ pub struct ClusterRpc {
     pub leadership: Leadership,
     pub members: Members,
     pub backups: Backups,
+    pub nbd_addresses: NbdAddresses,
 }
 
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -721,6 +724,48 @@ impl ClusterService for ClusterRpc {
         let args = request.into_inner();
         let id = args.request_id.clone();
         self.snapshots(&id, snapshots::create(args)?).await
+    }
+
+    async fn publish_volume(&self, request: Request<v1::PublishVolumeRequest>) -> RpcResult<Done> {
+        let v1::PublishVolumeRequest { name, host, read_only, request_id } = request.into_inner();
+        self.perform(
+            &request_id,
+            AdminRequest::Provision { name, action: Action::Publish { host, read_only } },
+        )
+        .await
+    }
+
+    async fn unpublish_volume(&self, request: Request<v1::UnpublishVolumeRequest>) -> RpcResult<Done> {
+        let v1::UnpublishVolumeRequest { name, host, request_id } = request.into_inner();
+        let action = Action::Unpublish { host: non_empty(host) };
+        self.perform(&request_id, AdminRequest::Provision { name, action }).await
+    }
+
+    async fn claim_volume(&self, request: Request<v1::ClaimVolumeRequest>) -> RpcResult<Done> {
+        let v1::ClaimVolumeRequest { name, host, mapping, ticket, resume, request_id } = request.into_inner();
+        let action = Action::Claim { host, mapping, ticket, resume };
+        self.perform(&request_id, AdminRequest::Provision { name, action }).await
+    }
+
+    async fn retire_volume(&self, request: Request<v1::RetireVolumeRequest>) -> RpcResult<Done> {
+        let v1::RetireVolumeRequest { name, request_id } = request.into_inner();
+        self.perform(&request_id, AdminRequest::Provision { name, action: Action::Retire }).await
+    }
+
+    async fn release_snapshot(&self, request: Request<v1::ReleaseSnapshotRequest>) -> RpcResult<Done> {
+        let v1::ReleaseSnapshotRequest { volume, snapshot, request_id } = request.into_inner();
+        let action = Action::ReleaseSnapshot { name: snapshot };
+        self.perform(&request_id, AdminRequest::Provision { name: volume, action }).await
+    }
+
+    async fn describe_storage(&self, _: Request<v1::DescribeStorageRequest>) -> RpcResult<v1::Storage> {
+        let nodes = match self.execute(&[], AdminRequest::NodeList).await? {
+            AdminResponse::Nodes(nodes) => nodes,
+            other => return Err(unexpected(&other)),
+        };
+        let full_percent =
+            self.driver.read(|state| state.settings().full_percent).await.map_err(shutting_down)?;
+        Ok(Response::new(self.nbd_addresses.describe(nodes, full_percent)))
     }
 
     async fn list_snapshots(&self, request: Request<v1::ListSnapshotsRequest>) -> RpcResult<v1::Snapshots> {

@@ -172,6 +172,8 @@ pub fn line(view: VolumeListEntry) -> v1::VolumeSummary {
         state: view.state,
         unhealthy_chunks: view.unhealthy_chunks,
         attached_node: view.attached.map_or(0, |n| n.0),
+        published_to: view.published_to,
+        retired_name: view.retired_name.unwrap_or_default(),
     }
 }
 
@@ -251,6 +253,8 @@ pub fn volume(view: VolumeView) -> v1::Volume {
         parent: view.parent.unwrap_or_default(),
         policies: view.policies,
         grants: view.grants.into_iter().map(|(user, read_only)| v1::Grant { user, read_only }).collect(),
+        publication: view.publication.map(super::provisioning::publication),
+        retired_name: view.retired_name.unwrap_or_default(),
         snapshot_quota: view.quota.map(|q| q.max),
         quota_manual_only: view.quota.is_some_and(|q| q.manual_only),
         bad_blocks: view.bad_blocks,

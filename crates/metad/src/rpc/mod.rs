@@ -12,6 +12,7 @@ pub mod local;
 pub mod members;
 pub mod node;
 mod policies;
+pub mod provisioning;
 pub mod quorum;
 pub mod raft;
 mod snapshots;

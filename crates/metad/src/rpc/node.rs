@@ -2,6 +2,7 @@
 
 use super::cluster::refused;
 use super::leadership::Leadership;
+use super::provisioning::NbdAddresses;
 use crate::access::gate;
 use crate::driver::{Driver, ShuttingDown};
 use api::v1::node_service_server::NodeService;
@@ -21,6 +22,7 @@ use tonic::{Request, Response, Status};
 pub struct NodeRpc {
     pub driver: Driver,
     pub leadership: Leadership,
+    pub nbd_addresses: NbdAddresses,
 }
 
 pub fn shutting_down(_: ShuttingDown) -> Status {
@@ -233,8 +235,9 @@ impl NodeService for NodeRpc {
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         self.leadership.check()?;
-        let WatchRequest { node, process } = request.into_inner();
+        let WatchRequest { node, process, nbd_address } = request.into_inner();
         let node = self.sender(Claim::Node(NodeId(node))).await?;
+        self.nbd_addresses.set(node, nbd_address);
         let updates = ReceiverStream::new(self.driver.watch(node, ProcessNumber(process)));
         let events = updates.map(|update| {
             let update = postcard::to_stdvec(&update).expect("writing to a vector does not fail");

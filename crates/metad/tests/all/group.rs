@@ -308,7 +308,7 @@ async fn registration_requires_the_nodes_own_id_cluster_and_version() {
         1108
     );
     assert_eq!(code(node.register(v1::RegisterRequest { node: 2, ..moved }).await), 2101);
-    assert_eq!(code(node.watch(v1::WatchRequest { node: 2, process: 1 }).await), 2101);
+    assert_eq!(code(node.watch(v1::WatchRequest { node: 2, process: 1, ..Default::default() }).await), 2101);
     let nodes = m1.client().list_nodes(v1::ListNodesRequest {}).await.unwrap().into_inner().nodes;
     assert_eq!(nodes[0].data_address, "127.0.0.1:11", "refused registrations change nothing");
     m1.stop().await;

@@ -140,14 +140,14 @@ fn an_upgrade_pauses_guests_for_less_than_two_seconds() -> Result<()> {
         wait_for_cluster(&hosts[0], 3, 3, 3)?;
 
         let guests = hosts.iter().map(Guest::start).collect::<Result<Vec<_>>>()?;
-        ensure!(hosts[0].blockctl("cluster versions")?.uint("level")? == 1);
+        ensure!(hosts[0].blockctl("cluster versions")?.uint("level")? == 2);
         ensure!(ansible.play("upgrade", &inventory, "")?.changed_hosts()? == names(hosts));
         eventually(60, || {
-            hosts[0].sh("blockctl events | grep 'Applied the test command of feature level 2'")
+            hosts[0].sh("blockctl events | grep 'Applied the test command of feature level 3'")
         })?;
         for host in hosts.iter() {
             eventually(60, || {
-                host.sh("journalctl -u blockd | grep 'received the test frame of feature level 2'")
+                host.sh("journalctl -u blockd | grep 'received the test frame of feature level 3'")
             })?;
         }
         let results = guests.into_iter().map(Guest::finish).collect::<Result<Vec<_>>>()?;

@@ -59,3 +59,25 @@ impl Revoke {
         Ok(change.report(Output::message("volume.revoke/1", format!("Revoked {object}"))))
     }
 }
+
+/// Take a volume from the Kubernetes hosts to which it is published.
+///
+/// Kubernetes does this by itself. Use the command only if that cluster no longer exists or has forgotten the
+/// volume. A pod that still writes to the volume gets I/O errors.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("volume unpublish pvc-8c1f0e6a"))]
+pub struct Unpublish {
+    /// Name of the volume.
+    volume: String,
+}
+
+impl Unpublish {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let object = format!("volume {} from all hosts", self.volume);
+        let change = context.destructive_change(&format!("unpublish {object}"), &self.volume)?;
+        let request =
+            v1::UnpublishVolumeRequest { name: self.volume, host: String::new(), request_id: request_id() };
+        change.send(request, Rpc::unpublish_volume).await?;
+        Ok(change.report(Output::message("volume.unpublish/1", format!("Unpublished {object}"))))
+    }
+}

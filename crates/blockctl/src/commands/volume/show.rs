@@ -207,6 +207,11 @@ fn to_text(volume: &v1::Volume, names: &NodeNames) -> String {
         ("Parent", volume.parent.clone()),
         ("Policies", list(&volume.policies)),
         ("Quota", quota.unwrap_or_default()),
+        (
+            "Published to",
+            volume.publication.as_ref().map(|p| grant_text(&list(&p.hosts), p.read_only)).unwrap_or_default(),
+        ),
+        ("Retired", text_if(!volume.retired_name.is_empty(), "deleted, but kept for its snapshots")),
         ("Granted to", list(&Vec::from_iter(volume.grants.iter().map(|g| grant_text(&g.user, g.read_only))))),
         (
             "Snapshots",
@@ -255,6 +260,8 @@ fn to_json(volume: &v1::Volume, chunks: &[v1::Chunk], names: &NodeNames) -> Valu
         .map(|m| json!({"node": names.get(m.node), "until_ms": m.until_ms, "force": m.force}));
     let grants =
         Value::from_iter(volume.grants.iter().map(|g| json!({"user": g.user, "read_only": g.read_only})));
+    let publication =
+        volume.publication.as_ref().map(|p| json!({"hosts": p.hosts, "read_only": p.read_only}));
     let resync = volume.resync.unwrap_or_default();
     json!({
         "name": volume.name, "id": volume.id, "branch": volume.branch, "state": volume.state,
@@ -270,6 +277,7 @@ fn to_json(volume: &v1::Volume, chunks: &[v1::Chunk], names: &NodeNames) -> Valu
             "left_seconds": seconds_left(&resync),
         },
         "placement": placement, "snapshots": volume.snapshots, "grants": grants,
+        "publication": publication, "retired_name": Some(&volume.retired_name).filter(|name| !name.is_empty()),
         "parent": volume.parent, "policies": volume.policies, "snapshot_quota": volume.snapshot_quota,
         "quota_manual_only": volume.quota_manual_only, "bad_blocks": volume.bad_blocks, "chunks": chunks,
     })

@@ -51,7 +51,7 @@ impl Nbd {
         revoked.into_iter().for_each(|id| self.drop_connection(cx, id));
     }
 
-    /// Checks that the client may use `export`, a volume or `VOLUME@SNAPSHOT`, and remembers the grant.
+    /// Checks that the client may use `export`, a volume, `VOLUME@SNAPSHOT` or `VOLUME:TICKET`, and remembers the grant.
     pub(super) fn check_grant(&mut self, cx: &Context, id: ConnId, export: &str) -> Result<(), Refused> {
         let Some(conn) = self.connections.get_mut(&id).filter(|conn| conn.client.is_remote()) else {
             return Ok(());
@@ -93,7 +93,7 @@ impl Nbd {
 }
 
 fn volume_of(export: &str) -> &str {
-    export.split_once('@').map_or(export, |(volume, _)| volume)
+    export.split_once(['@', ':']).map_or(export, |(volume, _)| volume)
 }
 
 /// Builds the refusal for a client that has no grant for `export`.

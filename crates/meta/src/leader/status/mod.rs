@@ -264,6 +264,8 @@ impl Service {
             policies: policy_names(state, id),
             quota: state.quota(id),
             grants: state.grants_for(id),
+            publication: state.publication(id),
+            retired_name: state.retired_name(id).map(String::from),
             bad_blocks: self.bad_block_count(state, volume.branch),
         }
     }
@@ -452,6 +454,8 @@ fn volume_line(state: &MetaState, id: VolumeId) -> VolumeListEntry {
         state: volume_state(state, volume.branch, &survey).to_owned(),
         unhealthy_chunks: survey.degraded,
         attached: row.guest().map(|s| s.node),
+        published_to: state.publication(id).into_iter().flat_map(|publication| publication.hosts).collect(),
+        retired_name: state.retired_name(id).map(String::from),
     }
 }
 

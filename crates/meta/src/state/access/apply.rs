@@ -229,7 +229,11 @@ impl MetaState {
     /// Describes an operation as a noun phrase. Returns `None` for routine ones that have changed nothing.
     fn describe_request(&self, op: &Op) -> Option<String> {
         Some(match op {
-            Op::NodeRegister { .. } | Op::NodeBuild { .. } | Op::DriveAdd { .. } | Op::Access(_) => {
+            Op::NodeRegister { .. }
+            | Op::NodeBuild { .. }
+            | Op::DriveAdd { .. }
+            | Op::Access(_)
+            | Op::Provision { .. } => {
                 return None;
             }
             Op::SnapshotCreate { items, .. } => {

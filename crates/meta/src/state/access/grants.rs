@@ -1,6 +1,9 @@
 //! The volumes that users may open with NBD over TCP. The nodes enforce the grants.
 
-use super::{AccessEvent, AccessRefusal, User};
+use super::{AccessEvent, AccessRefusal, Role, User};
+use crate::api::admin::AdminResponse;
+use crate::api::answer::Response;
+use crate::api::command::Command;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::state::MetaState;
 use crate::state::rows::Key;
@@ -33,6 +36,18 @@ impl MetaState {
                 before.map(|_| AccessEvent::Revoked { volume, user })
             }
         })
+    }
+
+    /// Grants a new volume to the provisioner that has created it.
+    pub(crate) fn grant_to_creator(&mut self, command: &Command, response: &Response) {
+        if let Response::Admin(Ok(AdminResponse::VolumeCreated { volume })) = response
+            && let Some(name) =
+                command.caller.as_deref().and_then(|caller| self.access.restricted_user(caller))
+            && self.access.users.get(name).is_some_and(|user| user.role == Role::Provisioner)
+        {
+            self.access.grants.entry(name.into()).or_default().insert(*volume, false);
+            self.mark_dirty(Key::Access);
+        }
     }
 
     /// Removes the grants for an erased volume.

@@ -66,6 +66,8 @@ pub enum Role {
     Admin,
     /// Only open volumes over NBD.
     Nbd,
+    /// Create volumes, and manage and open those for which it has a writable grant.
+    Provisioner,
 }
 
 /// A person or program with a client certificate.
@@ -193,6 +195,18 @@ impl Access {
     /// Returns the users by name.
     pub fn users(&self) -> &BTreeMap<String, User> {
         &self.users
+    }
+
+    /// Returns whether the user has a writable grant for the volume.
+    pub fn may_write(&self, user: &str, volume: VolumeId) -> bool {
+        self.grants.get(user).and_then(|grants| grants.get(&volume)) == Some(&false)
+    }
+
+    /// Returns the user behind a command's `caller`, unless that is an administrator, a daemon or a local account. A
+    /// user that has just been deleted counts as restricted.
+    pub fn restricted_user<'a>(&self, caller: &'a str) -> Option<&'a str> {
+        let name = caller.strip_prefix("user/")?;
+        self.users.get(name).is_none_or(|user| user.role != Role::Admin).then_some(name)
     }
 
     /// Returns whether the metad with this key ID was removed.

@@ -56,7 +56,11 @@ impl AccessEvent {
 
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if *self == Role::Admin { "admin" } else { "nbd" })
+        f.write_str(match self {
+            Role::Admin => "admin",
+            Role::Nbd => "nbd",
+            Role::Provisioner => "provisioner",
+        })
     }
 }
 

@@ -39,6 +39,7 @@ impl MetaState {
         force: Option<&str>,
     ) -> Result<AdminResponse, AdminRefusal> {
         let volume = self.live_volume(id)?;
+        self.check_unpublished(id)?;
         let (name, branch) = (volume.name.clone(), volume.branch);
         if let Some(node) = to.filter(|n| !self.nodes.contains_key(n)) {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: node.to_string() });

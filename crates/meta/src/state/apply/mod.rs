@@ -42,6 +42,9 @@ impl MetaState {
             Op::ClusterInit { cluster, name } => Response::Admin(self.apply_cluster_init(at, *cluster, name)),
             Op::SettingSet { setting } => Response::Admin(self.apply_setting(at, *setting)),
             Op::Access(op) => Response::Admin(self.dispatch_access(at, op)),
+            Op::Provision { volume, action } => {
+                Response::Admin(self.dispatch_provisioning(at, *volume, action))
+            }
             Op::Tick => Response::Internal(true),
             Op::NodeBuild { node, build } => Response::Admin(self.apply_node_build(*node, build)),
             Op::LevelRaise { to } => Response::Internal(self.apply_level_raise(at, *to)),

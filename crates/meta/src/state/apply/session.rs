@@ -77,7 +77,9 @@ impl MetaState {
     /// Returns the branch that a volume reference denotes.
     pub fn resolve(&self, volume: &VolumeRef) -> Option<BranchId> {
         match volume {
-            VolumeRef::Name(name) => self.volume_named(name).map(|(_, v)| v.branch),
+            VolumeRef::Name(name) => {
+                self.volume_named(name).map(|(_, v)| v.branch).or_else(|| self.resolve_ticket(name))
+            }
             VolumeRef::Branch(b) => self.branches.contains_key(b).then_some(*b),
         }
     }
@@ -121,18 +123,56 @@ impl MetaState {
             }
             _ => {}
         }
+        let has_ticket = match self.check_ticket(branch, request) {
+            Ok(has_ticket) => has_ticket,
+            Err(refusal) => return refused(refusal),
+        };
         // A takeover permit applies only to a guest that starts fresh, not to one that resumes an earlier
         // attachment.
-        let permitted = request.after.is_none() && self.may_take_over(branch, request.node);
-        let forced = request.force || permitted;
+        let permitted = has_ticket || (request.after.is_none() && self.may_take_over(branch, request.node));
+        let forced =
+            request.force || (permitted && (!has_ticket || row.in_use_on(self.uptime_ms()).is_some()));
         if let Some(held) =
             self.blocking_holder(branch, request).filter(|_| !forced || request.kind != SessionKind::Guest)
         {
             return self.admit_remote_attachment(branch, request.node).unwrap_or_else(|| refused(held));
         }
+        if has_ticket && row.guest().is_some() {
+            // A node moves the exports of a session to its direct successor. Skipping an epoch breaks them instead.
+            self.end_session(branch);
+        }
+        self.grant_session(at, branch, request, permitted, forced)
+    }
+
+    /// Returns whether a new guest has presented the ticket of a published volume, and refuses one that has not.
+    fn check_ticket(&self, branch: BranchId, request: &AttachRequest<'_>) -> Result<bool, MetaRefusal> {
+        let row = &self.branches[&branch];
+        let is_new_guest = request.kind == SessionKind::Guest && request.after.is_none();
+        let Some(host) = self.writing_host(row.volume).filter(|_| is_new_guest) else { return Ok(false) };
+        if matches!(request.volume, VolumeRef::Name(name) if self.resolve_ticket(name).is_some()) {
+            return Ok(true);
+        }
+        let name = format!("{host}, to which it is published");
+        Err(MetaRefusal::AttachedElsewhere {
+            node: NO_NODE,
+            name,
+            epoch: row.epoch,
+            live: true,
+            in_use_ms_ago: None,
+        })
+    }
+
+    /// Opens the session for an attach that has passed all checks. `permitted` means that it is a takeover.
+    fn grant_session(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        request: &AttachRequest<'_>,
+        permitted: bool,
+        forced: bool,
+    ) -> MetaResponse {
         let Some(epoch) = self.next_epoch(branch) else { return refused(MetaRefusal::Exhausted) };
-        let displaced = row.session;
-        let clean = row.clean;
+        let (displaced, clean) = (self.branches[&branch].session, self.branches[&branch].clean);
         let row = self.branches.get_mut(&branch).expect("resolved above");
         if let Some(seal) = &mut row.sealing {
             // The new session may rewrite this generation while reconciling, so the group must wait for it

@@ -37,7 +37,7 @@ impl MetaState {
                 self.apply_snapshot_create(at, items, labels, *protect_until_ms)
             }
             Op::SnapshotDelete { branch, generation, name } => {
-                self.apply_snapshot_delete(at, (*branch, *generation), name)
+                self.apply_snapshot_delete(at, (*branch, *generation), name, false)
             }
             Op::SnapshotRename { branch, generation, from, to } => {
                 self.apply_snapshot_rename(at, (*branch, *generation), from, to)
@@ -67,15 +67,23 @@ impl MetaState {
         Ok(row)
     }
 
-    fn apply_snapshot_delete(&mut self, at: u64, key: SnapshotKey, name: &str) -> Decision {
+    /// Deletes a snapshot. With `allow_clones`, their parent links keep its data until the last of them is gone.
+    pub(crate) fn apply_snapshot_delete(
+        &mut self,
+        at: u64,
+        key: SnapshotKey,
+        name: &str,
+        allow_clones: bool,
+    ) -> Decision {
         let row = self.sealed_snapshot(key, name)?;
         let full_name = self.snapshot_name(key.0, key.1);
         if let Some(until_ms) = row.protected_until(at, self.uptime_ms()) {
             return Err(AdminRefusal::Protected { name: full_name, until_ms });
         }
-        self.check_inventory_complete(row.volume)?;
+        let volume = row.volume;
+        self.check_inventory_complete(volume)?;
         let clones = self.clones_of(key);
-        if !clones.is_empty() {
+        if !clones.is_empty() && !allow_clones {
             return Err(AdminRefusal::HasClones { name: full_name, clones });
         }
         self.remove_snapshot(key.0, key.1);
@@ -83,6 +91,7 @@ impl MetaState {
         self.views_changed(key.0);
         self.log_event(at, EventKind::SnapshotDeleted { name: full_name });
         self.erase_if_unreferenced(key.0);
+        self.finish_retirement(at, volume);
         Ok(AdminResponse::Done)
     }
 

@@ -33,7 +33,7 @@ impl MetaState {
         }
     }
 
-    fn apply_volume_trash(
+    pub(crate) fn apply_volume_trash(
         &mut self,
         at: u64,
         id: VolumeId,
@@ -48,6 +48,7 @@ impl MetaState {
         }
         let volume = self.volumes.remove(&id).expect("checked above");
         self.index.volume_names.remove(&volume.name);
+        self.set_usage(id, None);
         self.mark_dirty(Key::Volume(id));
         self.mark_dirty(Key::Trash(id));
         let until_ms = at.saturating_add(self.settings.trash_ms);
@@ -111,6 +112,7 @@ impl MetaState {
         }
         self.forget_policies(id);
         self.forget_grants(id);
+        self.set_usage(id, None);
         // Newest first, because a fork must be erased before its parent.
         let branches: Vec<BranchId> = self.branches_of(id).rev().collect();
         for b in &branches {

@@ -238,7 +238,7 @@ impl MetaState {
         Ok(volume.branch)
     }
 
-    fn apply_volume_rename(&mut self, at: u64, id: VolumeId, from: &str, to: &str) -> Decision {
+    pub(crate) fn apply_volume_rename(&mut self, at: u64, id: VolumeId, from: &str, to: &str) -> Decision {
         check_name(to)?;
         let volume = self.live_volume(id)?;
         if volume.name != from {

@@ -77,6 +77,7 @@ impl MetaState {
                 },
             };
             self.trash.insert(id, row);
+            self.set_usage(id, None);
         } else {
             match self.index.volume_names.get(&label.name).copied() {
                 Some(holder) if self.is_newer_than_label(label.as_of, holder) => self.displace(at, holder),

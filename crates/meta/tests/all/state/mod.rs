@@ -9,6 +9,7 @@ mod flatten;
 mod migration;
 mod nodes;
 mod policies;
+mod provisioning;
 mod recovery;
 mod sessions;
 mod shrink;

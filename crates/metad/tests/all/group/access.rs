@@ -57,6 +57,17 @@ async fn only_administrators_administer_and_a_node_acts_only_as_itself() {
     assert_eq!(attack(m1.channel(&node)).await, [2101; 5]);
     assert_eq!(attack(m1.channel(&create_user(&m1, "guest", "nbd").await)).await, [2101; 5]);
 
+    let provisioner = m1.channel(&create_user(&m1, "k8s", "provisioner").await);
+    assert_eq!(attack(provisioner.clone()).await, [2101; 5]);
+    let mut provisioner = ClusterServiceClient::new(provisioner);
+    assert_eq!(
+        provisioner.describe_storage(v1::DescribeStorageRequest {}).await.unwrap().get_ref().nodes.len(),
+        2
+    );
+    assert_eq!(code(provisioner.list_nodes(v1::ListNodesRequest {}).await), 2101);
+    let shrink = v1::ResizeVolumeRequest { name: "v".into(), shrink: true, ..Default::default() };
+    assert_eq!(code(provisioner.resize_volume(shrink).await), 2101);
+
     // Even an administrator is neither a node nor a metad, and cannot use the calls of the local socket.
     let admin = m1.channel(&create_user(&m1, "ann", "admin").await);
     let mut cluster = ClusterServiceClient::new(admin.clone());
@@ -132,7 +143,8 @@ async fn removal_takes_effect_on_established_connections() {
     let mut node = NodeServiceClient::new(m1.channel(&enroll_node(&m1, "a").await));
     let lookup = node_request(&MetaRequest::Volumes { name: None });
     node.call(lookup.clone()).await.unwrap();
-    let mut updates = node.watch(v1::WatchRequest { node: 1, process: 0 }).await.unwrap().into_inner();
+    let mut updates =
+        node.watch(v1::WatchRequest { node: 1, ..Default::default() }).await.unwrap().into_inner();
     updates.message().await.unwrap().unwrap();
     m1.local().remove_node(v1::RemoveNodeRequest { node: "a".into(), request_id: Vec::new() }).await.unwrap();
     assert_eq!(code(node.call(lookup).await), 2102);

@@ -118,6 +118,7 @@ impl MetaState {
     /// Prevents earlier guests from resuming. A guest that lost its session unknowingly, for example because
     /// its node was presumed dead, must not continue as if the contents were unchanged.
     pub(crate) fn invalidate_earlier_guests(&mut self, branch: BranchId) {
+        self.end_claim(branch);
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
         let before = row.guests;
         row.note_guest(NO_NODE, row.epoch);

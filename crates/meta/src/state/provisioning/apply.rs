@@ -1,0 +1,207 @@
+//! The handlers of [`Action`], and the calls through which other commands keep the rows consistent.
+
+use super::{Action, Claim, ProvisioningEvent, ProvisioningRefusal, Publication, Usage};
+use crate::api::admin::AdminResponse;
+use crate::api::refusal::{AdminRefusal, ObjectKind};
+use crate::state::MetaState;
+use crate::state::apply::Decision;
+use crate::state::event::EventKind;
+use crate::state::rows::Key;
+use proto::limits::NAME_MAX;
+use proto::{BranchId, VolumeId};
+
+/// The longest name of a host, in bytes. It is CSI's limit for a node ID.
+const HOST_MAX: usize = 256;
+
+impl MetaState {
+    /// Returns the hosts that may use the volume, if any. A claim that a rollback has ended is omitted.
+    pub fn publication(&self, volume: VolumeId) -> Option<Publication> {
+        let Usage::Published(publication) = self.usages.get(&volume)? else { return None };
+        let claim = publication.claim.filter(|claim| self.volumes[&volume].branch == claim.branch);
+        Some(Publication { claim, ..publication.clone() })
+    }
+
+    /// Returns the name under which the volume was deleted, if it is retired.
+    pub fn retired_name(&self, volume: VolumeId) -> Option<&str> {
+        if let Usage::Retired(name) = self.usages.get(&volume)? { Some(name) } else { None }
+    }
+
+    /// Returns the branch that `NAME:TICKET` denotes, if that ticket is current.
+    pub(crate) fn resolve_ticket(&self, export: &str) -> Option<BranchId> {
+        let (name, ticket) = export.split_once(':')?;
+        let claim = self.publication(self.volume_named(name)?.0)?.claim?;
+        (u64::from_str_radix(ticket, 16) == Ok(claim.ticket)).then_some(claim.branch)
+    }
+
+    /// Returns the host to which the volume is published for writing.
+    pub(crate) fn writing_host(&self, volume: VolumeId) -> Option<String> {
+        self.publication(volume).filter(|publication| !publication.read_only)?.hosts.pop_first()
+    }
+
+    /// Refuses a volume that is published.
+    pub(crate) fn check_unpublished(&self, volume: VolumeId) -> Result<(), AdminRefusal> {
+        let Some(Publication { mut hosts, read_only, .. }) = self.publication(volume) else { return Ok(()) };
+        let (name, host) = (self.live_name(volume)?, hosts.pop_first().unwrap_or_default());
+        Err(ProvisioningRefusal::Published { name, host, read_only }.into())
+    }
+
+    /// Prevents the writer's device from reconnecting, because the branch has changed behind it.
+    pub(crate) fn end_claim(&mut self, branch: BranchId) {
+        let volume = self.branches[&branch].volume;
+        if let Some(Usage::Published(publication)) = self.usages.get_mut(&volume)
+            && publication.claim.take_if(|claim| claim.branch == branch).is_some()
+        {
+            self.mark_dirty(Key::Usage(volume));
+        }
+    }
+
+    pub(crate) fn set_usage(&mut self, volume: VolumeId, usage: Option<Usage>) {
+        let is_change = match usage {
+            Some(usage) => self.usages.insert(volume, usage.clone()) != Some(usage),
+            None => self.usages.remove(&volume).is_some(),
+        };
+        if is_change {
+            self.mark_dirty(Key::Usage(volume));
+        }
+    }
+
+    pub(crate) fn dispatch_provisioning(&mut self, at: u64, volume: VolumeId, action: &Action) -> Decision {
+        let name = self.live_name(volume)?;
+        match action {
+            Action::Publish { host, read_only } => self.apply_publish(at, volume, name, host, *read_only)?,
+            Action::Unpublish { host } => self.apply_unpublish(at, volume, &name, host.as_ref())?,
+            Action::Claim { host, mapping, ticket, resume } => {
+                let claim =
+                    Claim { mapping: *mapping, ticket: *ticket, branch: self.volumes[&volume].branch };
+                self.apply_claim(volume, name, host, claim, *resume)?;
+            }
+            Action::Retire => self.apply_retire(at, volume, name)?,
+            Action::ReleaseSnapshot { name: snapshot } => {
+                let missing = || AdminRefusal::NotFound {
+                    noun: ObjectKind::Snapshot,
+                    name: format!("{name}@{snapshot}"),
+                };
+                let (key, _) = self.snapshot_named(volume, snapshot).ok_or_else(missing)?;
+                self.apply_snapshot_delete(at, key, snapshot, true)?;
+            }
+        }
+        Ok(AdminResponse::Done)
+    }
+
+    fn apply_publish(
+        &mut self,
+        at: u64,
+        volume: VolumeId,
+        name: String,
+        host: &str,
+        read_only: bool,
+    ) -> Result<(), AdminRefusal> {
+        if !(1..=HOST_MAX).contains(&host.len()) || !host.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
+            return Err(ProvisioningRefusal::BadHost.into());
+        }
+        if self.retired_name(volume).is_some() {
+            return Err(AdminRefusal::NotFound { noun: ObjectKind::Volume, name });
+        }
+        let mut publication = match self.publication(volume) {
+            Some(current) if current.read_only == read_only && current.hosts.contains(host) => return Ok(()),
+            Some(current) if current.read_only && read_only => current,
+            Some(_) => return self.check_unpublished(volume),
+            None => Publication { hosts: Default::default(), read_only, round: self.applied(), claim: None },
+        };
+        // The writer's ticket would take the volume from a guest that the orchestrator knows nothing about.
+        let row = &self.branches[&self.volumes[&volume].branch];
+        if let Some(node) = row.in_use_on(self.uptime_ms()).filter(|_| !read_only) {
+            return Err(AdminRefusal::InUse {
+                name,
+                node,
+                node_name: self.node_name(node),
+                epoch: row.epoch,
+            });
+        }
+        publication.hosts.insert(host.into());
+        self.set_usage(volume, Some(Usage::Published(publication)));
+        self.log_provisioning(at, ProvisioningEvent::Published { name, host: host.into(), read_only });
+        Ok(())
+    }
+
+    fn apply_unpublish(
+        &mut self,
+        at: u64,
+        volume: VolumeId,
+        name: &str,
+        host: Option<&String>,
+    ) -> Result<(), AdminRefusal> {
+        let Some(mut publication) = self.publication(volume) else { return Ok(()) };
+        let removed =
+            Vec::from_iter(publication.hosts.extract_if(.., |known| host.is_none_or(|host| host == known)));
+        if !publication.read_only && !removed.is_empty() {
+            let branch = self.volumes[&volume].branch;
+            self.check_not_frozen(branch)?;
+            let row = &self.branches[&branch];
+            if row.guest().is_some() {
+                self.apply_release(at, branch, row.epoch);
+            }
+            self.invalidate_earlier_guests(branch);
+        }
+        self.set_usage(volume, (!publication.hosts.is_empty()).then_some(Usage::Published(publication)));
+        for host in removed {
+            self.log_provisioning(at, ProvisioningEvent::Unpublished { name: name.into(), host });
+        }
+        Ok(())
+    }
+
+    fn apply_claim(
+        &mut self,
+        volume: VolumeId,
+        name: String,
+        host: &str,
+        claim: Claim,
+        resume: bool,
+    ) -> Result<(), AdminRefusal> {
+        let is_writer =
+            |publication: &Publication| !publication.read_only && publication.hosts.contains(host);
+        let Some(publication) = self.publication(volume).filter(is_writer) else {
+            let host = host.chars().take(HOST_MAX).collect();
+            return Err(ProvisioningRefusal::NotPublished { name, host }.into());
+        };
+        if resume && publication.claim.is_none_or(|current| current.mapping != claim.mapping) {
+            return Err(ProvisioningRefusal::Fenced { name }.into());
+        }
+        self.set_usage(volume, Some(Usage::Published(Publication { claim: Some(claim), ..publication })));
+        Ok(())
+    }
+
+    fn apply_retire(&mut self, at: u64, volume: VolumeId, name: String) -> Result<(), AdminRefusal> {
+        self.check_unpublished(volume)?;
+        if !self.has_manual_snapshots(volume) {
+            return self.apply_volume_trash(at, volume, None, true, true).map(drop);
+        }
+        if self.retired_name(volume).is_some() {
+            return Ok(());
+        }
+        let suffix = format!(".deleted-{volume}");
+        let to = format!("{}{suffix}", &name[..name.len().min(NAME_MAX - suffix.len())]);
+        self.apply_volume_rename(at, volume, &name, &to)?;
+        self.forget_policies(volume);
+        self.set_usage(volume, Some(Usage::Retired(name.clone())));
+        self.log_provisioning(at, ProvisioningEvent::Retired { name, to });
+        Ok(())
+    }
+
+    fn has_manual_snapshots(&self, volume: VolumeId) -> bool {
+        self.snapshots_of(volume).any(|(_, snapshot)| snapshot.policy.is_none())
+    }
+
+    /// Moves a retired volume to the trash if it has lost its last snapshot.
+    pub(crate) fn finish_retirement(&mut self, at: u64, volume: VolumeId) {
+        if self.retired_name(volume).is_some() && !self.has_manual_snapshots(volume) {
+            // This is refused only if an administrator has attached the volume, or has protected a snapshot of its
+            // former policy. The volume then stays until that administrator deletes it.
+            let _ = self.apply_volume_trash(at, volume, None, true, true);
+        }
+    }
+
+    fn log_provisioning(&mut self, at: u64, event: ProvisioningEvent) {
+        self.log_event(at, EventKind::Provisioning(event));
+    }
+}

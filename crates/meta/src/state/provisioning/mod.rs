@@ -1,0 +1,74 @@
+//! What a container orchestrator needs: publishing volumes to its hosts, and deleting objects in any order.
+//!
+//! **Publications.** A volume is published to one host that writes, or to several that read. The hosts need not be
+//! nodes, and a host may move its connection from one node to another. The writer is therefore identified by a
+//! *ticket*, which it appends to the volume's name when it opens the volume. An attach with the current ticket takes the
+//! volume over, and every other new guest is refused. `provisioning.proto` has the host's side.
+//!
+//! **Retired volumes.** A volume that is deleted while it has snapshots stays under another name, so that they remain
+//! usable. It goes to the trash with its last snapshot.
+//!
+//! See `docs/decisions/0037-publications.md`.
+//!
+//! # Invariants
+//!
+//! - Only volumes outside the trash have a row, and a publication has at least one host.
+//! - A [`Claim`] exists only while its device has seen every write to the volume.
+
+mod apply;
+mod text;
+
+pub use text::{ProvisioningEvent, ProvisioningRefusal};
+
+use proto::{BranchId, LogIndex};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// The row of a volume that is published or retired.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Usage {
+    /// Hosts may use the volume.
+    Published(Publication),
+    /// The volume was deleted under this name, and remains only for its snapshots.
+    Retired(String),
+}
+
+/// The hosts that may use a volume.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Publication {
+    /// The hosts' names. There is exactly one unless `read_only` is set.
+    pub hosts: BTreeSet<String>,
+    /// Whether the hosts only read.
+    pub read_only: bool,
+    /// The log index at which the first of the hosts was added.
+    pub round: LogIndex,
+    /// The writer's block device, once it has claimed the volume.
+    pub claim: Option<Claim>,
+}
+
+/// A block device's right to write a published volume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Claim {
+    /// Identifies the device.
+    pub mapping: u64,
+    /// Identifies its latest attempt to connect.
+    pub ticket: u64,
+    /// The branch that the device has seen. A rollback replaces it, and so ends the claim.
+    pub branch: BranchId,
+}
+
+/// A change to one volume. Each can be repeated without further effect, unless it has removed its object.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
+pub enum Action {
+    /// Lets a host use the volume.
+    Publish { host: String, read_only: bool },
+    /// Removes one host, or all if `host` is `None`. A writer is fenced.
+    Unpublish { host: Option<String> },
+    /// Sets the writer's ticket. With `resume`, the device `mapping` must have the claim already.
+    Claim { host: String, mapping: u64, ticket: u64, resume: bool },
+    /// Deletes the volume, but keeps it for as long as it has snapshots or clones.
+    Retire,
+    /// Deletes the snapshot with this name, even if it has clones.
+    ReleaseSnapshot { name: String },
+}
