@@ -182,8 +182,38 @@ impl Client {
         Ok(Client::negotiate(uri, settings, Goal::Info, None)?.size())
     }
 
+    /// Opens `export` over a Unix socket that the caller has connected, without a metadata context.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Client::connect`].
+    pub fn over(socket: UnixStream, export: &str, settings: Settings) -> Result<Client, Error> {
+        Client::negotiate_on(Stream::Unix(socket), &Uri::unix("", export), settings, Goal::Go, None)
+    }
+
+    /// Ends this client without disconnecting, so that another one, such as the kernel's, can continue on a duplicate
+    /// of the socket. No request may be in flight.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the socket's timeouts cannot be removed.
+    pub fn hand_over(self) -> io::Result<()> {
+        self.stream.set_read_timeout(None)?;
+        self.stream.set_write_timeout(None)
+    }
+
     fn negotiate(uri: &Uri, settings: Settings, goal: Goal, context: Option<&str>) -> Result<Client, Error> {
         let stream = Stream::connect(&uri.address, settings.handshake_timeout)?;
+        Client::negotiate_on(stream, uri, settings, goal, context)
+    }
+
+    fn negotiate_on(
+        stream: Stream,
+        uri: &Uri,
+        settings: Settings,
+        goal: Goal,
+        context: Option<&str>,
+    ) -> Result<Client, Error> {
         stream.set_write_timeout(Some(WRITE_STALL_TIMEOUT))?;
         let options = Options {
             export: uri.export.clone(),
