@@ -1,0 +1,101 @@
+//! The mapping service, through which a container orchestrator maps volumes on a host.
+//!
+//! The orchestrator's plugin runs in a container that can be replaced at any time, so it must not own devices. It asks
+//! `blockd-map serve` on the host instead, with a [`Client`]. The service keeps no state in memory. Like `blockctl
+//! volume map`, it starts one mapper per device, and those outlive it.
+//!
+//! Each call is one connection with one line of JSON in each direction. The plugin and the host's package are upgraded
+//! separately, so give new fields a default.
+
+mod caller;
+mod server;
+
+pub use crate::record::Phase as State;
+pub use caller::Client;
+pub use server::Server;
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+/// The socket of the packaged service.
+pub const DEFAULT_SOCKET: &str = "/run/blockd-map/service.sock";
+
+/// Describes the service and its host.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Info {
+    /// The version of `blockd-map`.
+    pub version: String,
+    /// The name of the storage node, if the host is one.
+    pub node: Option<String>,
+}
+
+/// The arguments of [`Client::map`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct MapRequest {
+    /// The volume's name, which also names the mapping.
+    pub volume: String,
+    /// The name under which the volume is published to this host.
+    pub host: String,
+    /// The name of a snapshot of the volume, without the volume. The device then shows it, read-only.
+    pub snapshot: Option<String>,
+}
+
+/// The block device of a mapping.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Device {
+    /// The device node, such as `/dev/nbd64`. It is empty while the mapping has no device, which is possible only in
+    /// the states `Starting` and `Failed`.
+    pub path: PathBuf,
+    /// The size in bytes.
+    pub size: u64,
+    /// Whether the device refuses writes.
+    pub read_only: bool,
+    /// The lifecycle state. It is never `Stopped`.
+    pub state: State,
+}
+
+/// The cause of an [`Error`], as far as a caller can act on it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ErrorKind {
+    /// The volume is not published to this host for writing.
+    NotPublished,
+    /// The device is mounted or open, or the volume is mapped in another way.
+    InUse,
+    /// The device is fenced or has failed. It must be unmapped.
+    Fenced,
+    /// The service or the cluster does not respond. Try again.
+    Unavailable,
+    /// Anything else.
+    #[serde(other)]
+    Other,
+}
+
+/// A failed call.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[error("{message}")]
+pub struct Error {
+    /// The cause.
+    pub kind: ErrorKind,
+    /// What has happened, for the user.
+    pub message: String,
+}
+
+impl Error {
+    fn new(kind: ErrorKind, message: impl Into<String>) -> Error {
+        Error { kind, message: message.into() }
+    }
+}
+
+/// The line that a client sends. The response is the JSON of a `Result` with an [`Error`].
+#[derive(Serialize, Deserialize)]
+#[serde(tag = "call", rename_all = "snake_case")]
+enum Call {
+    SetCredential { files: BTreeMap<String, String> },
+    Info,
+    Map(MapRequest),
+    Get { volume: String },
+    Resize { volume: String, size: u64 },
+    Unmap { volume: String, force: bool },
+}

@@ -1,0 +1,188 @@
+//! The calls to metad with which one device claims its volume, and checks that it still has it.
+
+use super::credential::{Metad, Store};
+use crate::record::{Phase, Problem, Published, Record};
+use api::v1::{self, StorageNode};
+use client::control::{ControlError, Rpc, request_id};
+use proto::exit;
+use std::time::Duration;
+
+// The error codes are explained in `docs/reference/errors.md`.
+pub const NOT_FOUND: u32 = 1007;
+const NOT_OPENED: u32 = 2400;
+pub const NOT_PUBLISHED: u32 = 2501;
+const FENCED: u32 = 2502;
+
+impl From<ControlError> for Problem {
+    fn from(error: ControlError) -> Problem {
+        match error {
+            ControlError::Refused(detail) => Problem::from(*detail),
+            other => Problem::Other(other.to_string()),
+        }
+    }
+}
+
+fn refusal(code: u32, message: String, fix: &str) -> Problem {
+    Problem::Refused { code, exit_code: exit::STATE.into(), message, cause: String::new(), fix: fix.into() }
+}
+
+/// Looks up the snapshot `VOLUME@SNAPSHOT`.
+pub async fn find_snapshot(metad: &Metad, volume: &str, snapshot: &str) -> Result<v1::Snapshot, Problem> {
+    let name = Some(v1::SnapshotName { volume: volume.into(), snapshot: snapshot.into() });
+    Ok(metad.control.call(v1::ShowSnapshotRequest { name }, Rpc::show_snapshot).await?)
+}
+
+/// What metad reports about a device that is not fenced.
+pub struct Standing {
+    /// Whether the ticket in question is the current one. A snapshot needs none.
+    pub has_ticket: bool,
+    /// The volume's size in bytes. The node may not know it yet.
+    pub size: u64,
+    pub is_growing: bool,
+}
+
+/// One device, as metad knows it.
+#[derive(Clone)]
+pub struct Claimant {
+    volume: String,
+    mapping: u64,
+    published: Published,
+    /// Whether the device may have cached data.
+    pub resume: bool,
+}
+
+impl Claimant {
+    pub fn new(volume: &str, record: &Record, published: &Published) -> Claimant {
+        let resume = record.phase != Phase::Starting;
+        Claimant { volume: volume.into(), mapping: record.id, published: published.clone(), resume }
+    }
+
+    pub fn is_read_only(&self) -> bool {
+        self.published.snapshot.is_some()
+    }
+
+    pub fn export_name(&self, ticket: u64) -> String {
+        match &self.published.snapshot {
+            Some(snapshot) => format!("{}@{}", self.volume, snapshot.name),
+            None => format!("{}:{ticket:016x}", self.volume),
+        }
+    }
+
+    pub fn store(&self) -> Store {
+        Store(self.published.credential.clone())
+    }
+
+    pub fn metad(&self, timeout: Duration) -> Result<Metad, Problem> {
+        Ok(self.store().metad(timeout)?)
+    }
+
+    /// Returns whether the device must fail all requests for good after this response of metad.
+    pub fn is_fenced_by(&self, problem: &Problem) -> bool {
+        self.resume && matches!(problem, Problem::Refused { code: NOT_FOUND | NOT_PUBLISHED | FENCED, .. })
+    }
+
+    async fn show(&self, metad: &Metad) -> Result<v1::Volume, Problem> {
+        let request = v1::ShowVolumeRequest { name: self.volume.clone(), first_chunk: 0, chunk_limit: 0 };
+        let volume = metad.control.call(request, Rpc::show_volume).await?.volume;
+        volume.ok_or_else(|| Problem::Other("metad's response lacks the volume".into()))
+    }
+
+    /// Makes `ticket` the one that opens the volume.
+    pub async fn claim(&self, metad: &Metad, ticket: u64) -> Result<(), Problem> {
+        if self.is_read_only() {
+            return Ok(());
+        }
+        let request = v1::ClaimVolumeRequest {
+            name: self.volume.clone(),
+            host: self.published.host.clone(),
+            mapping: self.mapping,
+            ticket,
+            resume: self.resume,
+            request_id: request_id(),
+        };
+        Ok(metad.control.call(request, Rpc::claim_volume).await.map(drop)?)
+    }
+
+    /// Fails unless the device has the claim, or unless the name still denotes its snapshot.
+    pub async fn standing(&self, metad: &Metad, ticket: u64) -> Result<Standing, Problem> {
+        let fenced = |message| Err(refusal(FENCED, message, "unmap the volume, and map it again"));
+        if let Some(expected) = &self.published.snapshot {
+            let found = find_snapshot(metad, &self.volume, &expected.name).await?;
+            return match found.id == expected.id {
+                true => Ok(Standing { has_ticket: true, size: found.size, is_growing: false }),
+                false => fenced(format!("snapshot {} has been replaced", self.export_name(ticket))),
+            };
+        }
+        let v1::Volume { publication, size, state, .. } = self.show(metad).await?;
+        match publication.filter(|publication| publication.mapping == self.mapping) {
+            Some(own) => {
+                Ok(Standing { has_ticket: own.ticket == ticket, size, is_growing: state == "growing" })
+            }
+            None => {
+                fenced(format!("volume {} was taken from this device, or has changed behind it", self.volume))
+            }
+        }
+    }
+
+    /// Checks that the export that `ticket` has opened may be used.
+    pub async fn confirm(&self, metad: &Metad, ticket: u64) -> Result<(), Problem> {
+        match self.standing(metad, ticket).await?.has_ticket {
+            true => Ok(()),
+            false => Err(Problem::Other("an earlier claim arrived late, and has replaced the ticket".into())),
+        }
+    }
+
+    /// Returns the best node to connect to. `failed` lists the nodes that have failed, with the latest last.
+    pub async fn choose_node(&self, metad: &Metad, failed: &[u32]) -> Result<StorageNode, Problem> {
+        let shares = self.show(metad).await?.shares;
+        let nodes = metad.control.call(v1::DescribeStorageRequest {}, Rpc::describe_storage).await?.nodes;
+        best_node(nodes, &shares, failed, self.mapping).ok_or_else(|| {
+            let message = format!("cannot open volume {}: no storage node accepts NBD over TCP", self.volume);
+            refusal(
+                NOT_OPENED,
+                message,
+                "set nbd_tcp in /etc/blockd/blockd.toml on the nodes, and restart blockd",
+            )
+        })
+    }
+}
+
+/// `seed` spreads the devices over nodes that are equally good.
+fn best_node(
+    mut nodes: Vec<StorageNode>,
+    shares: &[v1::DriveShare],
+    failed: &[u32],
+    seed: u64,
+) -> Option<StorageNode> {
+    nodes.retain(|node| !node.nbd_address.is_empty());
+    nodes.into_iter().min_by_key(|node| {
+        let has_replica = shares.iter().any(|share| share.node == node.id);
+        let mut hasher = std::hash::DefaultHasher::new();
+        std::hash::Hash::hash(&(seed, node.id), &mut hasher);
+        (
+            !node.up,
+            failed.iter().position(|id| *id == node.id),
+            !has_replica,
+            std::hash::Hasher::finish(&hasher),
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_with_replicas_come_first_and_failed_ones_take_turns() {
+        let node =
+            |id, up, address: &str| StorageNode { id, up, nbd_address: address.into(), ..Default::default() };
+        let nodes =
+            vec![node(1, false, "a:1"), node(2, true, ""), node(3, true, "c:1"), node(4, true, "d:1")];
+        let shares = [1, 2, 4].map(|node| v1::DriveShare { node, ..Default::default() });
+        for seed in 0..8 {
+            let best = |failed: &[u32]| best_node(nodes.clone(), &shares, failed, seed).unwrap().id;
+            assert_eq!([best(&[]), best(&[4]), best(&[4, 3]), best(&[3, 4])], [4, 3, 4, 3]);
+        }
+        assert_eq!(best_node(vec![node(2, true, "")], &shares, &[], 0), None);
+    }
+}
