@@ -6,6 +6,7 @@ use super::{DevError, Result, io_error};
 use api::v1;
 use api::v1::blockd_admin_client::BlockdAdminClient;
 use client::control::{self, Control, LocalRpc, Rpc};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// The time that a daemon may take to become ready.
@@ -135,7 +136,7 @@ pub fn check_down(cluster: &DevCluster, wipe: bool) -> Result<()> {
     }
 }
 
-/// Stops all daemons and returns those that were running. With `wipe`, also deletes the cluster's files.
+/// Unmaps all devices, stops all daemons and returns those that were running. With `wipe`, also deletes the cluster's files.
 ///
 /// # Errors
 ///
@@ -158,19 +159,31 @@ pub fn down(cluster: &DevCluster, wipe: bool) -> Result<Vec<Daemon>> {
 }
 
 fn shut_down(cluster: &DevCluster) -> Result<Vec<Daemon>> {
+    // A stopped process can neither close a volume nor handle SIGTERM.
+    kill(cluster, &cluster.daemons()?, Signal::Cont)?;
+    (1..=cluster.info()?.nodes).try_for_each(|node| unmap_all(&cluster.admin_socket(node)))?;
     let mut stopped = Vec::new();
     // The nodes go first, because they need metad to detach their volumes cleanly.
     for role in [Role::Blockd, Role::Metad] {
         let mut daemons = cluster.daemons()?;
         daemons.retain(|daemon| daemon.role == role);
-        // A stopped process cannot handle SIGTERM.
-        kill(cluster, &daemons, Signal::Cont)?;
         stopped.extend(match kill(cluster, &daemons, Signal::Term) {
             Err(DevError::StillRunning { .. }) => kill(cluster, &daemons, Signal::Kill)?,
             result => result?,
         });
     }
     Ok(stopped)
+}
+
+/// Removes a node's kernel devices, whose requests would otherwise wait forever.
+fn unmap_all(socket: &Path) -> Result<()> {
+    let unmap = |status: &mapper::Status| match mapper::Mapping::new(socket, &status.name)?.unmap(true, false)
+    {
+        Err(mapper::Error::NotMapped) => Ok(()),
+        result => result,
+    };
+    let unmapped = mapper::list(socket).and_then(|mappings| mappings.iter().try_for_each(unmap));
+    unmapped.map_err(|error| io_error(socket.with_file_name("map"))(std::io::Error::other(error)))
 }
 
 /// Calls `probe` for each spawned daemon with `role` until it succeeds, and returns the results.

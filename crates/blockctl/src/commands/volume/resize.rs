@@ -1,5 +1,6 @@
 //! `blockctl volume resize` and `flatten`. Shrinking and flattening run as jobs, while growing is immediate.
 
+use super::map::LocalDevices;
 use super::wait::{READY_TIMEOUT, wait_until_ready};
 use crate::commands::job;
 use crate::context::Context;
@@ -36,7 +37,8 @@ impl JobWait {
 
 /// Grow or shrink a volume.
 ///
-/// A volume can grow while it is attached, but NBD clients only see the new size when they reconnect.
+/// A volume can grow while it is attached. A mapped device grows with it, and the command waits for that on this
+/// host. NBD clients only see the new size when they reconnect.
 /// Shrinking needs `--force` and a detached volume, and runs as a job. Shrink the guest's file system first.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
@@ -83,6 +85,8 @@ impl Resize {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let Resize { volume, size: NewSize { bytes: size, relative }, reconnect, force, discard, job } = self;
         let outcome = format!("volume {volume} {} {}", if relative { "by" } else { "to" }, exact_size(size));
+        let devices = LocalDevices::find(context, &volume)?;
+        devices.check_resizable(|current| if relative { current.saturating_add(size) } else { size })?;
         let change = match discard {
             true => context
                 .destructive_change(&format!("resize {outcome} and destroy any data beyond that"), &volume)?,
@@ -106,6 +110,7 @@ impl Resize {
         }
         wait_until_ready(control, &volume).await?;
         let size = super::fetch(control, &volume).await?.size;
+        devices.wait_for_size(size)?;
         let mut message = format!("Resized volume {volume} to {}", exact_size(size));
         if reconnect {
             reconnect_clients(control, &volume).await?;

@@ -1,0 +1,267 @@
+//! `blockctl volume map` and `unmap`, and the part of `volume resize` that concerns mapped devices.
+
+use crate::admin::{self, LocalNode};
+use crate::commands::runtime;
+use crate::context::Context;
+use crate::error::{CliError, Result, exit};
+use crate::output::{Output, exact_size, table, text_if};
+use api::v1::ErrorDetail;
+use mapper::{Error, Mapping, Method, Options, Problem, Status};
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
+
+/// Replaces `/dev/blockd`, so that tests and several nodes on one host do not share links.
+const LINK_DIR_VARIABLE: &str = "BLOCKD_LINK_DIR";
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum MethodChoice {
+    /// ublk on Linux 6.16 or later, else nbd, else fuse.
+    Auto,
+    /// blockd serves the device directly. Before Linux 6.16, the volume cannot grow while it is mapped.
+    Ublk,
+    /// The kernel's NBD client.
+    Nbd,
+    /// A loop device on a FUSE file. It is the slowest, but needs neither kernel module.
+    Fuse,
+}
+
+/// Make a volume or snapshot a block device of this host.
+///
+/// The device gets the link /dev/blockd/NAME. It survives restarts and upgrades of blockd, during which its requests
+/// wait. If the volume is mapped already, the command prints the existing device.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!(
+    "volume map data",
+    "volume map data --persistent",
+    "volume map vm-100-disk-0@monday --no-scan",
+    "volume map --list",
+))]
+pub struct Map {
+    /// Name of the volume, or VOLUME@SNAPSHOT.
+    #[arg(required_unless_present = "list")]
+    name: Option<String>,
+    /// List the devices of this host instead.
+    #[arg(long, conflicts_with_all = ["name", "method", "read_only", "no_scan", "persistent"])]
+    list: bool,
+    /// Kernel interface to use.
+    #[arg(long, value_enum, default_value = "auto")]
+    method: MethodChoice,
+    /// Refuse writes. A snapshot is always read-only.
+    #[arg(long)]
+    read_only: bool,
+    /// Keep udev from probing the contents, so that this host does not activate a guest's LVM or RAID.
+    #[arg(long)]
+    no_scan: bool,
+    /// Also map the volume at every boot, for /etc/fstab.
+    #[arg(long)]
+    persistent: bool,
+    #[command(flatten)]
+    node: LocalNode,
+}
+
+impl Map {
+    pub fn run(self, context: &Context) -> Result<Output> {
+        let socket = self.node.admin_socket(context)?;
+        let Some(name) = self.name.as_deref() else { return list(&socket) };
+        let failed = |error| convert(error, "map", name);
+        let mapping = Mapping::new(&socket, name).map_err(failed)?;
+        if mapping.status().map_err(failed)?.is_none() {
+            // The mapper would wait for blockd, but a user should learn at once that it is not running.
+            runtime()?.block_on(admin::connect_socket(&socket))?;
+        }
+        if let Some(preview) = context.preview(&format!("map {name}")) {
+            return Ok(preview);
+        }
+        let status = mapping.map(self.options()?, self.persistent).map_err(failed)?;
+        let text = format!(
+            "Mapped {name} at {} ({}, {}, {}{})",
+            link(&status).display(),
+            device(&status).unwrap_or_default().display(),
+            method(&status).unwrap_or_default(),
+            exact_size(status.record.size),
+            text_if(status.record.read_only, ", read-only"),
+        );
+        Ok(Output::new("volume.map/1", to_json(&status), text))
+    }
+
+    fn options(&self) -> Result<Options> {
+        let link_dir = std::env::var_os(LINK_DIR_VARIABLE).unwrap_or(mapper::DEFAULT_LINK_DIR.into());
+        Ok(Options {
+            method: match self.method {
+                MethodChoice::Auto => None,
+                MethodChoice::Ublk => Some(Method::Ublk),
+                MethodChoice::Nbd => Some(Method::Nbd),
+                MethodChoice::Fuse => Some(Method::Fuse),
+            },
+            read_only: self.read_only,
+            no_scan: self.no_scan,
+            published: None,
+            link_dir: std::path::absolute(link_dir)
+                .map_err(|error| CliError::io(LINK_DIR_VARIABLE, &error))?,
+        })
+    }
+}
+
+fn link(status: &Status) -> PathBuf {
+    status.record.options.link_dir.join(&status.name)
+}
+
+fn device(status: &Status) -> Option<PathBuf> {
+    status.record.device.map(mapper::Device::path)
+}
+
+fn method(status: &Status) -> Option<String> {
+    status.record.device.map(|device| device.method.to_string())
+}
+
+fn to_json(status: &Status) -> Value {
+    let Status { name, persistent, record } = status;
+    json!({
+        "name": name, "device": device(status).map(|path| path.display().to_string()),
+        "link": link(status).display().to_string(), "method": method(status), "size_bytes": record.size,
+        "read_only": record.read_only, "persistent": persistent, "state": record.phase.to_string(),
+        "error": record.problem.as_ref().map(Problem::to_string),
+    })
+}
+
+fn list(socket: &Path) -> Result<Output> {
+    let mappings = mapper::list(socket).map_err(|error| convert(error, "list", "the mappings"))?;
+    let row = |status: &Status| {
+        let Status { name, persistent, record } = status;
+        let problem = record.problem.as_ref().map(|problem| format!(": {problem}")).unwrap_or_default();
+        [
+            name.clone(),
+            device(status).unwrap_or_default().display().to_string(),
+            method(status).unwrap_or_default(),
+            text_if(record.size > 0, exact_size(record.size)),
+            if record.read_only { "ro" } else { "rw" }.into(),
+            if *persistent { "yes" } else { "no" }.into(),
+            format!("{}{problem}", record.phase),
+        ]
+    };
+    let text = match mappings.is_empty() {
+        true => "No volume is mapped on this host".into(),
+        false => table(
+            &["NAME", "DEVICE", "METHOD", "SIZE", "MODE", "PERSISTENT", "STATE"],
+            mappings.iter().map(row),
+        ),
+    };
+    Ok(Output::new(
+        "volume.map.list/1",
+        json!({"mappings": mappings.iter().map(to_json).collect::<Vec<_>>()}),
+        text,
+    ))
+}
+
+/// Remove the block device of a volume or snapshot from this host.
+///
+/// The command refuses a device that is mounted or open, and flushes it first. A persistent mapping returns at the
+/// next boot.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("volume unmap data", "volume unmap data --persistent", "volume unmap data --force"))]
+pub struct Unmap {
+    /// Name of the volume, or VOLUME@SNAPSHOT.
+    name: String,
+    /// Remove the device even if it is in use or blockd does not respond. Its users get I/O errors, and writes that
+    /// were not flushed may be lost.
+    #[arg(long)]
+    force: bool,
+    /// Also stop mapping the volume at boot.
+    #[arg(long)]
+    persistent: bool,
+    #[command(flatten)]
+    node: LocalNode,
+}
+
+impl Unmap {
+    pub fn run(self, context: &Context) -> Result<Output> {
+        let Unmap { name, force, persistent, node } = self;
+        let failed = |error| convert(error, "unmap", &name);
+        let mapping = Mapping::new(&node.admin_socket(context)?, &name).map_err(failed)?;
+        if let Some(preview) = context.preview(&format!("unmap {name}")) {
+            let exists = mapping.status().map_err(failed)?.is_some() || persistent && mapping.is_persistent();
+            return if exists { Ok(preview) } else { Err(failed(Error::NotMapped)) };
+        }
+        mapping.unmap(force, persistent).map_err(failed)?;
+        let note = text_if(mapping.is_persistent(), " until the next boot; --persistent unmaps it for good");
+        Ok(Output::message("volume.unmap/1", format!("Unmapped {name}{note}")))
+    }
+}
+
+/// Describes the failure of `verb`, such as `map`, for `name`.
+fn convert(error: Error, verb: &str, name: &str) -> CliError {
+    let (message, cause) = (format!("cannot {verb} {name}"), error.to_string());
+    let new = |code, exit| CliError::new(code, exit, &message).cause(&cause);
+    let force = format!("blockctl volume unmap {name} --force");
+    match error {
+        Error::Io { path, source } => CliError::io(path.display(), &source),
+        Error::InvalidName => new(1006, exit::USAGE).fix("give the name of a volume, or VOLUME@SNAPSHOT"),
+        Error::NotMapped => new(2401, exit::NOT_FOUND).fix("blockctl volume map --list"),
+        Error::NotCreated(Problem::Refused { code, exit_code, message, cause, fix }) => {
+            ErrorDetail { code, exit_code, message, cause, fix, leader: None }.into()
+        }
+        Error::NotCreated(Problem::Other(_)) => {
+            new(2402, exit::PRECONDITION).fix("run the command as root, with a --method that this kernel has")
+        }
+        Error::Broken { .. } => new(2403, exit::STATE)
+            .fix(format!("stop the device's users, run `blockctl volume unmap {name}`, and map it again")),
+        Error::InUse { .. } => {
+            new(2404, exit::STATE).fix("release the device first; with --force, its users get I/O errors")
+        }
+        Error::NotFlushed { .. } => new(2406, exit::STATE).fix(format!(
+            "check that blockd and the volume work, or give up unflushed writes with `{force}`"
+        )),
+        Error::Unfinished { log, .. } => {
+            new(2407, exit::FAILURE).fix(format!("check that blockd and the volume work, and see {log}"))
+        }
+        Error::Persistence(_) => {
+            new(2408, exit::PRECONDITION).fix("install the blockd package, or omit --persistent")
+        }
+    }
+}
+
+/// The mappings of one volume on this host. A development cluster can have one on each node.
+pub struct LocalDevices {
+    volume: String,
+    mappings: Vec<(Mapping, Status)>,
+}
+
+impl LocalDevices {
+    /// Finds the mappings. Those that this user cannot read do not count.
+    pub fn find(context: &Context, volume: &str) -> Result<LocalDevices> {
+        let sockets = match context.dev_cluster()? {
+            Some(cluster) => (1..=cluster.info()?.nodes).map(|node| cluster.admin_socket(node)).collect(),
+            // A cluster that is reached over the network need not be this host's.
+            None => Vec::from_iter(context.local_socket().is_ok().then(|| admin::DEFAULT_SOCKET.into())),
+        };
+        let with_status = |socket: &PathBuf| {
+            let mapping = Mapping::new(socket, volume).ok()?;
+            mapping.status().ok()?.map(|status| (mapping, status))
+        };
+        Ok(LocalDevices { volume: volume.into(), mappings: sockets.iter().filter_map(with_status).collect() })
+    }
+
+    /// Fails if a device could not grow. `new_size` computes the requested size from the current one.
+    pub fn check_resizable(&self, new_size: impl Fn(u64) -> u64) -> Result<()> {
+        let is_stuck = |record: &mapper::Record| !record.resizable && new_size(record.size) > record.size;
+        let Some((_, status)) = self.mappings.iter().find(|(_, status)| is_stuck(&status.record)) else {
+            return Ok(());
+        };
+        let (volume, device) = (&self.volume, device(status).unwrap_or_default());
+        Err(CliError::new(
+            2405,
+            exit::PRECONDITION,
+            format!("cannot resize volume {volume} while it is mapped"),
+        )
+        .cause(format!("{} is a ublk device, which Linux can resize only since 6.16", device.display()))
+        .fix(format!("run `blockctl volume unmap {volume}` first; a device of `--method nbd` grows online")))
+    }
+
+    /// Waits until the devices have `size` bytes.
+    pub fn wait_for_size(&self, size: u64) -> Result<()> {
+        self.mappings.iter().try_for_each(|(mapping, _)| mapping.wait_for_size(size)).map_err(|error| {
+            let message = format!("volume {} was resized, but its device on this host was not", self.volume);
+            CliError { message, ..convert(error, "resize", &self.volume) }
+        })
+    }
+}
