@@ -1,0 +1,3 @@
+---
+blockd_proxmox_storage: blockd
+blockd_proxmox_options: {}
