@@ -8,7 +8,7 @@ use TestCluster;
 use TestVm;
 
 my sub snapshot($volname, $name) { $PLUGIN->volume_snapshot($SCFG, $STORE, $volname, $name) }
-my sub rollback($volname, $name) { $PLUGIN->volume_snapshot_rollback($SCFG, $STORE, $volname, $name) }
+my sub rollback(@args) { $PLUGIN->volume_snapshot_rollback($SCFG, $STORE, @args) }
 my sub snapshots($volname) { $PLUGIN->volume_snapshot_info($SCFG, $STORE, $volname) }
 my sub clone($volname, $vmid, @name) { $PLUGIN->clone_image($SCFG, $STORE, $volname, $vmid, @name) }
 

@@ -257,8 +257,8 @@ sub list_images($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
         my ($volname, undef, $owner) = $volume->{name} =~ /^\Q$prefix\E($VOLNAME)\z/ or next;
         my $volid = "$storeid:$volname";
         next if $vollist ? !$wanted{$volid} : defined($vmid) && $owner ne $vmid;
-        push @images,
-            { volid => $volid, vmid => int($owner), size => $volume->{size_bytes}, format => 'raw' };
+        my $size = $volume->{size_bytes};
+        push @images, { volid => $volid, vmid => int($owner), size => $size, format => 'raw' };
     }
     return \@images;
 }
@@ -280,7 +280,7 @@ sub volume_has_feature($class, $scfg, $feature, $storeid, $volname, $snapname = 
 sub alloc_image($class, $storeid, $scfg, $vmid, $format, $volname, $kib, @) {
     die "unsupported format '$format' - blockd volumes are raw\n" if $format ne 'raw';
     my @options = (size_option($kib * 1024), copies_option($scfg));
-    my $command = sub($volume) { ("create volume $volume", [qw(volume create), $volume, @options]) };
+    my $command = sub($name) { ("create volume $name", [qw(volume create), $name, @options]) };
     return create_named($storeid, $scfg, $vmid, $volname, $command);
 }
 
@@ -351,7 +351,7 @@ sub filesystem_path($class, $scfg, $volname, $snapname = undef, @) {
     return $class->path($scfg, $volname, undef, $snapname);
 }
 
-sub qemu_blockdev_options($class, $scfg, $storeid, $volname, $machine = undef, $options = undef, @) {
+sub qemu_blockdev_options($class, $scfg, $storeid, $volname, $ = undef, $options = undef, @) {
     my $export = export_name($scfg, $volname, $options->{'snapshot-name'});
     return PVE::Storage::Custom::Blockd::Qemu::blockdev($export) if !uses_device($scfg, $volname);
     my $device = PVE::Storage::Custom::Blockd::Device::path($export);

@@ -1,7 +1,7 @@
 package PVE::Storage::Custom::Blockd::Access;
 
-# Decides whether this node may open a volume. blockd lets only one node open it, unless it has been
-# told of a migration or a takeover. This module derives both from the state of Proxmox VE.
+# Decides whether this node may open a volume. blockd lets only one node open it, unless it has
+# permitted a migration or a takeover. This module derives both from the state of Proxmox VE.
 
 use v5.36;
 
@@ -70,8 +70,9 @@ my sub take_over($volid, $volume, $holder, $permit, $node) {
     my ($foreign) = grep { !$_->{is_local} } @users;
     if ($foreign || $is_running || !@users) {
         my $user = $foreign ? "guest $foreign->{id} on $foreign->{node}" : "its user on $there";
-        die "blockd: cannot activate volume $volume: it is attached on node $there; fix: stop $user,"
-            . " or fence it with 'blockctl volume migrate $volume --to $here --force REASON'\n";
+        die "blockd: cannot activate volume $volume: it is attached on node $there; fix: stop"
+            . " $user, or fence it with"
+            . " 'blockctl volume migrate $volume --to $here --force REASON'\n";
     }
 
     my $reason = "Proxmox VE has moved guest $users[0]->{id} to $users[0]->{node}";

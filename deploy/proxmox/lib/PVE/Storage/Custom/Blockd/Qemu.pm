@@ -55,14 +55,16 @@ my sub disks_of($vmid) {
     my @disks;
     for my $node (monitor($vmid, 'query-named-block-nodes', flat => \1)->@*) {
         next if $node->{drv} ne 'nbd';
-        my ($volume) = $node->{file} =~ m{^nbd\+unix:///([\w.-]+)\?socket=\Q$NBD_SOCKET\E\z} or next;
+        my ($volume) = $node->{file} =~ m{^nbd\+unix:///([\w.-]+)\?socket=\Q$NBD_SOCKET\E\z}
+            or next;
         push @disks, { vmid => $vmid, node => $node->{'node-name'}, volume => $volume };
     }
     return @disks;
 }
 
 my sub running_vms(@guests) {
-    return map { $_->{id} } grep { PVE::Storage::Custom::Blockd::Guests::is_running_vm($_) } @guests;
+    return map { $_->{id} }
+        grep { PVE::Storage::Custom::Blockd::Guests::is_running_vm($_) } @guests;
 }
 
 # Reads from each disk until $is_done accepts it, and returns the disks for which it never did. The
