@@ -78,7 +78,7 @@ pub enum ErrorKind {
 pub struct Error {
     /// The cause.
     pub kind: ErrorKind,
-    /// What has happened, for the user.
+    /// The description for the user.
     pub message: String,
 }
 

@@ -56,7 +56,7 @@ pub struct Session {
     /// The requests that got an I/O error. It reaches the device only if this connection still had the volume afterwards.
     failed: Vec<RequestId>,
     /// When the node last sent bytes, or got its first request after being idle.
-    heard_at: Instant,
+    received_at: Instant,
     check: Option<Check>,
     check_at: Instant,
     no_check_before: Instant,
@@ -72,7 +72,7 @@ impl Session {
             claimant,
             in_flight: BTreeMap::new(),
             failed: Vec::new(),
-            heard_at: now,
+            received_at: now,
             check: None,
             check_at: now,
             no_check_before: now,
@@ -85,7 +85,7 @@ impl Session {
 
     fn send(&mut self, purpose: Purpose, command: Command<'_>) {
         if self.in_flight.is_empty() {
-            self.heard_at = Instant::now();
+            self.received_at = Instant::now();
         }
         self.in_flight.insert(self.link.submit(command), purpose);
     }
@@ -99,7 +99,7 @@ impl Session {
     }
 
     fn silence_deadline(&self) -> Option<Instant> {
-        (!self.in_flight.is_empty()).then(|| self.heard_at + self.silence_limit)
+        (!self.in_flight.is_empty()).then(|| self.received_at + self.silence_limit)
     }
 
     fn problem(&self, what: impl std::fmt::Display) -> Problem {
@@ -122,7 +122,7 @@ impl Session {
         tokio::select! {
             received = self.link.exchange() => {
                 if received.map_err(|error| End::Lost(self.problem(error)))? {
-                    self.heard_at = Instant::now();
+                    self.received_at = Instant::now();
                 }
                 self.take_replies()
             }
@@ -195,7 +195,7 @@ impl Session {
             return Err(End::Lost(self.problem("the connection's ticket has been replaced")));
         }
         if self.silence_deadline().is_some_and(|deadline| deadline <= now) {
-            let silence = format!("no reply for {} seconds", (now - self.heard_at).as_secs());
+            let silence = format!("no reply for {} seconds", (now - self.received_at).as_secs());
             return Err(End::Silent(self.problem(silence)));
         }
         if standing.is_growing {
