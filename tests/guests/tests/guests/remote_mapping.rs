@@ -1,0 +1,100 @@
+//! The mapping service in a guest without drives, whose kernel NBD device reaches a cluster on the host over TLS.
+
+use anyhow::{Context, Result, ensure};
+use client::control::{Control, DEFAULT_TIMEOUT, Rpc, request_id};
+use client::discovery::{CONFIG_FILE, CREDENTIAL_FILES};
+use e2e::{Cluster, Host, Json, eventually, wait_until};
+use guests::{Init, Machine, Vm};
+use serde_json::{Map, Value, json};
+use std::fs;
+use std::time::Instant;
+
+const TIMEOUT_SECS: u64 = 300;
+const MAPPING: &str = "/run/blockd/map/v";
+/// The cluster advertises loopback addresses. Without a loopback device of its own, the guest can route them to QEMU,
+/// which connects from the host.
+const NETWORK: &str = "modprobe virtio_net; ip link set lo down; sysctl net.ipv4.conf.all.route_localnet=1; \
+    ip address add 10.0.2.15/24 dev eth0; ip link set eth0 up; ip route add 127.0.0.1 via 10.0.2.2";
+/// Sends its standard input to the service, and prints the response.
+const CALL: &str = r#"perl -MIO::Socket::UNIX -e '
+    $s = IO::Socket::UNIX->new("/run/blockd-map/service.sock") or die $!; print $s <STDIN>; print <$s>'"#;
+
+fn call(vm: &mut Vm, request: &Value) -> Result<Value> {
+    let response: Value = serde_json::from_str(&vm.sh(&format!("{CALL} <<'END'\n{request}\nEND"))?)?;
+    response.get("Ok").cloned().with_context(|| format!("the call has failed: {response}"))
+}
+
+/// Publishes the volume to the guest, and returns the credential's files.
+fn publish(cluster: &Cluster) -> Result<Map<String, Value>> {
+    cluster.ctl("user create k8s --role provisioner --output k8s")?;
+    cluster.ctl("volume grant v k8s")?;
+    let (config, tls) = client::discovery::load(&cluster.path("k8s").join(CONFIG_FILE))?;
+    let control = Control::with_tls(config.endpoints, tls, DEFAULT_TIMEOUT)?;
+    let (name, host) = ("v".into(), "guest".into());
+    let request = client::v1::PublishVolumeRequest { name, host, read_only: false, request_id: request_id() };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(control.call(request, Rpc::publish_volume))?;
+    let read = |name: &str| Ok((name.into(), fs::read_to_string(cluster.path("k8s").join(name))?.into()));
+    CREDENTIAL_FILES.into_iter().chain([CONFIG_FILE]).map(read).collect()
+}
+
+/// Waits until the device has completed a hundred more writes, and checks that fio still runs.
+fn wait_for_writes(vm: &mut Vm) -> Result<()> {
+    let script = "[ ! -e fio.exited ] || { cat fio.log >&2; exit 1; }; read -a stat < /sys/block/nbd64/stat; echo ${stat[4]}";
+    let before: u64 = vm.sh(script)?.parse()?;
+    wait_until("writes to the device", TIMEOUT_SECS, || Ok(vm.sh(script)?.parse::<u64>()? > before + 100))
+}
+
+fn scenario(cluster: &Cluster, vm: &mut Vm) -> Result<()> {
+    let program = vm.upload(&cluster.host().bin_dir().join("blockd-map"))?;
+    vm.sh(&format!("{NETWORK}; {program} serve --socket /run/blockd-map/service.sock &"))?;
+    eventually(TIMEOUT_SECS, || call(vm, &json!({"call": "info"})))?;
+    call(vm, &json!({"call": "set_credential", "files": publish(cluster)?}))?;
+    let map = json!({"call": "map", "volume": "v", "host": "guest"});
+    assert_eq!(call(vm, &map)?["path"], "/dev/nbd64");
+    vm.sh("mkfs.ext4 -q /dev/blockd/v; mount /dev/blockd/v /mnt; cp /usr/bin/bash /mnt/file")?;
+    vm.sh("{ fio --name=v --filename=/mnt/fio --size=4m --thread --ioengine=libaio --direct=1 --iodepth=8 --rw=randwrite \
+           --bsrange=4k-64k --rate_iops=50 --fsync=50 --time_based --runtime=1h --verify=crc32c --verify_fatal=1 \
+           --verify_backlog=32 --verify_state_save=0 & echo $! > fio.pid; wait $! || true; touch fio.exited; } &> fio.log &")?;
+    wait_for_writes(vm)?;
+
+    let (node, start) = (cluster.show("v")?.string("session/node")?.to_owned(), Instant::now());
+    cluster.kill(&node)?;
+    wait_for_writes(vm)?;
+    eprintln!("a hundred writes have completed {:.1?} after the kill of {node}", start.elapsed());
+
+    // Without systemd, the next call restarts the mapper.
+    vm.sh(&format!("pid=$(cat {MAPPING}/alive); kill -9 $pid; while [ -e /proc/$pid ]; do sleep 0.2; done"))?;
+    assert_eq!(call(vm, &map)?["path"], "/dev/nbd64");
+    wait_for_writes(vm)?;
+
+    cluster.start(&node)?;
+    cluster.ctl("volume resize v --size 48MiB")?;
+    call(vm, &json!({"call": "resize", "volume": "v", "size": 48 << 20}))?;
+    vm.sh("dd if=/dev/blockd/v iflag=direct bs=1M skip=47 | cmp -n 1M - /dev/zero")?;
+    wait_for_writes(vm)?;
+
+    vm.sh("kill -INT $(cat fio.pid); until [ -e fio.exited ]; do sleep 0.2; done; umount /mnt")?;
+    vm.sh("e2fsck -fn /dev/blockd/v; mount -r /dev/blockd/v /mnt; cmp /mnt/file /usr/bin/bash; umount /mnt")?;
+    let complaints = vm.sh("dmesg | grep -E 'I/O error|WARNING|BUG' || true")?;
+    ensure!(complaints.is_empty(), "the kernel has complained:\n{complaints}");
+    eprintln!("{}", vm.sh(&format!("cat {MAPPING}/log"))?);
+    call(vm, &json!({"call": "unmap", "volume": "v", "force": false}))?;
+    cluster.wait("v", "detached")
+}
+
+#[test]
+#[ignore = "boots a guest; run it with `cargo xtask guests`"]
+fn kernel_nbd_over_tls_survives_the_loss_of_its_node_and_of_its_mapper() -> Result<()> {
+    let cluster = Host::shared()?.cluster(3).start()?;
+    cluster.nodes().iter().try_for_each(|node| cluster.enable_nbd_tcp(node).map(drop))?;
+    cluster.create_volume("v", "32MiB")?;
+    let machine = Machine::new(Init::Shell)?.memory_mib(384);
+    let mut vm = machine.boot(
+        &["-netdev", "user,id=net", "-device", "virtio-net-pci,netdev=net,romfile="].map(String::from),
+    )?;
+    scenario(&cluster, &mut vm)
+        .with_context(|| vm.sh(&format!("cat {MAPPING}/log; dmesg | tail")).unwrap_or_default())?;
+    vm.quit()?;
+    cluster.destroy()
+}
