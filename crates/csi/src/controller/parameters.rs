@@ -1,0 +1,156 @@
+//! The parameters of a StorageClass, and the requested size.
+
+use crate::names::MKFS_OPTIONS_KEY;
+use crate::{Result, v1};
+use api::v1 as meta;
+use proto::limits::{COPIES_MAX, VOLUME_SIZE_MAX};
+use std::collections::HashMap;
+use tonic::Status;
+
+/// The prefix of the parameters that the sidecars interpret or add.
+pub const KUBERNETES_PREFIX: &str = "csi.storage.k8s.io/";
+/// The number of copies that metad gives a volume by default, if there are enough nodes.
+const DEFAULT_COPIES: u32 = 3;
+const SIZE_STEP: u64 = 1 << 20;
+const DEFAULT_SIZE: u64 = 1 << 30;
+
+#[derive(Default, Debug)]
+pub struct Parameters {
+    pub copies: Option<u32>,
+    pub min_in_sync: Option<u32>,
+    pub write_through: bool,
+    /// Whether pods may run only on nodes with a replica.
+    pub locality_required: bool,
+    pub mkfs_options: Option<String>,
+}
+
+impl Parameters {
+    pub fn parse(entries: &HashMap<String, String>) -> Result<Parameters> {
+        let mut parsed = Parameters::default();
+        for (key, value) in entries.iter().filter(|(key, _)| !key.starts_with(KUBERNETES_PREFIX)) {
+            let invalid = |expected: &str| {
+                Status::invalid_argument(format!(
+                    "the parameter {key} is \"{value}\", but must be {expected}"
+                ))
+            };
+            let count = || {
+                let count = value.parse().ok().filter(|count| (1..=COPIES_MAX.into()).contains(count));
+                count.ok_or_else(|| invalid(&format!("a number from 1 to {COPIES_MAX}")))
+            };
+            match (key.as_str(), value.as_str()) {
+                ("copies", _) => parsed.copies = Some(count()?),
+                ("minInSync", _) => parsed.min_in_sync = Some(count()?),
+                ("writeThrough", _) => {
+                    parsed.write_through = value.parse().map_err(|_| invalid("true or false"))?
+                }
+                ("locality", "preferred") => {}
+                ("locality", "required") => parsed.locality_required = true,
+                ("locality", _) => return Err(invalid("preferred or required")),
+                (MKFS_OPTIONS_KEY, _) => parsed.mkfs_options = Some(value.clone()),
+                _ => {
+                    return Err(Status::invalid_argument(format!(
+                        "the parameter {key} is unknown; the known parameters are copies, minInSync, \
+                         writeThrough, locality, {MKFS_OPTIONS_KEY} and {KUBERNETES_PREFIX}*"
+                    )));
+                }
+            }
+        }
+        Ok(parsed)
+    }
+
+    /// Returns the number of copies that a new volume gets.
+    pub fn effective_copies(&self, nodes: &[meta::StorageNode]) -> u32 {
+        let with_drives = nodes.iter().filter(|node| node.capacity > 0).count();
+        match (self.copies, self.min_in_sync) {
+            (Some(copies), _) => copies,
+            (None, Some(_)) => DEFAULT_COPIES,
+            (None, None) => u32::try_from(with_drives).unwrap_or(u32::MAX).clamp(1, DEFAULT_COPIES),
+        }
+    }
+
+    /// Describes the first setting of `volume` that contradicts these parameters.
+    pub fn conflict(&self, volume: &meta::Volume) -> Option<String> {
+        if self.copies.is_some_and(|copies| copies != volume.copies) {
+            Some(format!("copies is {}", volume.copies))
+        } else if self.min_in_sync.is_some_and(|minimum| minimum != volume.min_in_sync) {
+            Some(format!("minInSync is {}", volume.min_in_sync))
+        } else {
+            (self.write_through != volume.write_through)
+                .then(|| format!("writeThrough is {}", volume.write_through))
+        }
+    }
+}
+
+/// The sizes that a request accepts, in bytes.
+#[derive(Clone, Copy)]
+pub struct SizeRange {
+    pub required: u64,
+    limit: u64,
+}
+
+impl SizeRange {
+    pub fn parse(range: Option<v1::CapacityRange>) -> Result<SizeRange> {
+        let range = range.unwrap_or_default();
+        match (u64::try_from(range.required_bytes), u64::try_from(range.limit_bytes)) {
+            (Ok(required), Ok(0)) => Ok(SizeRange { required, limit: VOLUME_SIZE_MAX }),
+            (Ok(required), Ok(limit)) if required <= limit => {
+                Ok(SizeRange { required, limit: limit.min(VOLUME_SIZE_MAX) })
+            }
+            _ => {
+                Err(Status::invalid_argument("capacity_range is negative, or its limit is below its minimum"))
+            }
+        }
+    }
+
+    pub fn contains(self, size: u64) -> bool {
+        (self.required..=self.limit).contains(&size)
+    }
+
+    /// Replaces a missing minimum with the default size, as far as the limit allows.
+    pub fn or_default(self) -> SizeRange {
+        let default = DEFAULT_SIZE.min(self.limit / SIZE_STEP * SIZE_STEP);
+        SizeRange { required: if self.required == 0 { default } else { self.required }, ..self }
+    }
+
+    /// Returns the smallest whole number of MiB in the range that is at least `minimum`.
+    pub fn choose(self, minimum: u64) -> Result<u64> {
+        let size = self.required.max(minimum).max(1).next_multiple_of(SIZE_STEP);
+        if size > self.limit {
+            return Err(Status::out_of_range(format!(
+                "the volume needs {size} bytes, but the limit is {}; a volume is a multiple of 1 MiB up to \
+                 16 TiB, and must hold its source or its file system",
+                self.limit
+            )));
+        }
+        Ok(size)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_parameters_are_refused_with_the_alternatives() {
+        let parse = |key: &str, value: &str| Parameters::parse(&[(key.into(), value.into())].into());
+        assert!(parse("replicas", "2").unwrap_err().message().contains("copies, minInSync"));
+        assert!(parse("copies", "0").unwrap_err().message().contains("from 1 to 5"));
+        assert!(parse("locality", "strict").unwrap_err().message().contains("preferred or required"));
+        assert!(parse("csi.storage.k8s.io/pvc/name", "data").is_ok());
+    }
+
+    #[test]
+    fn sizes_are_rounded_up_within_the_range() {
+        let choose = |required_bytes, limit_bytes, minimum| {
+            let range = SizeRange::parse(Some(v1::CapacityRange { required_bytes, limit_bytes }));
+            range.and_then(|range| range.or_default().choose(minimum)).map_err(|error| error.code())
+        };
+        assert_eq!(choose(1_000_000_000, 0, 0), Ok(954 << 20));
+        assert_eq!(choose(1, 0, 300 << 20), Ok(300 << 20));
+        assert_eq!(choose(0, 0, 0), Ok(1 << 30));
+        assert_eq!(choose(0, 3_000_000, 0), Ok(2 << 20));
+        assert_eq!(choose(1000, 1000, 0), Err(tonic::Code::OutOfRange));
+        assert_eq!(choose(i64::MAX, 0, 0), Err(tonic::Code::OutOfRange));
+        assert_eq!(choose(-1, 0, 0), Err(tonic::Code::InvalidArgument));
+    }
+}

@@ -1,0 +1,92 @@
+//! Publishes volumes to hosts.
+//!
+//! Only one node can attach a volume, but any number can read a snapshot. The hosts of a read-only publication
+//! therefore map a snapshot, which equals the volume because no host can write meanwhile. The snapshot is named after
+//! the publication's round, so that a later publication cannot take a leftover snapshot for its own.
+
+use super::cluster::{Cluster, found};
+use crate::access::Access;
+use crate::{Result, names, required, v1};
+use api::v1 as meta;
+use tonic::Status;
+
+pub async fn publish(
+    cluster: Cluster,
+    request: v1::ControllerPublishVolumeRequest,
+) -> Result<v1::ControllerPublishVolumeResponse> {
+    let (name, node_id) =
+        (required("volume_id", &request.volume_id)?, required("node_id", &request.node_id)?);
+    let read_only = Access::parse(request.volume_capability.as_ref())?.read_only || request.readonly;
+    let host = names::host(node_id).ok_or_else(|| {
+        Status::not_found(format!("{node_id} is not the id of a node that runs blockd-csi"))
+    })?;
+    if let Some(current) = cluster.volume(name).await?.publication
+        && current.read_only != read_only
+        && current.hosts.iter().any(|known| known == host)
+    {
+        let purpose = if current.read_only { "reading" } else { "writing" };
+        return Err(Status::already_exists(format!(
+            "volume {name} is already published to {host} for {purpose}"
+        )));
+    }
+    cluster.publish(name, host, read_only).await?;
+    let volume = cluster.volume(name).await?;
+    release_unused_snapshots(&cluster, &volume).await?;
+    let mut response = v1::ControllerPublishVolumeResponse::default();
+    if read_only {
+        let snapshot = readers_snapshot(&volume)
+            .ok_or_else(|| Status::aborted(format!("volume {name} was unpublished during the call")))?;
+        ensure_snapshot(&cluster, name, &snapshot).await?;
+        response.publish_context.insert(names::SNAPSHOT_KEY.into(), snapshot);
+    }
+    Ok(response)
+}
+
+pub async fn unpublish(
+    cluster: Cluster,
+    request: v1::ControllerUnpublishVolumeRequest,
+) -> Result<v1::ControllerUnpublishVolumeResponse> {
+    let name = required("volume_id", &request.volume_id)?;
+    let Some(mut volume) = found(cluster.volume(name).await)? else { return Ok(Default::default()) };
+    let publication = volume.publication.clone().unwrap_or_default();
+    for host in &publication.hosts {
+        if request.node_id.is_empty() || names::host(&request.node_id) == Some(host) {
+            // A host that has just unmapped the volume is closing its session, which saves the next session a
+            // recovery. A host that is still attached after the wait has been given up, and is fenced.
+            if !publication.read_only {
+                cluster.wait(name, "detached").await?;
+            }
+            cluster.unpublish(name, host).await?;
+        }
+    }
+    if publication.read_only {
+        volume = cluster.volume(name).await?;
+    }
+    release_unused_snapshots(&cluster, &volume).await?;
+    Ok(v1::ControllerUnpublishVolumeResponse {})
+}
+
+/// Deletes the snapshots of earlier read-only publications.
+pub async fn release_unused_snapshots(cluster: &Cluster, volume: &meta::Volume) -> Result<()> {
+    let current = readers_snapshot(volume);
+    for snapshot in &volume.snapshots {
+        if names::is_readers(snapshot) && Some(snapshot) != current.as_ref() {
+            cluster.release_snapshot(&volume.name, snapshot).await?;
+        }
+    }
+    Ok(())
+}
+
+fn readers_snapshot(volume: &meta::Volume) -> Option<String> {
+    let publication = volume.publication.as_ref()?;
+    publication.read_only.then(|| names::readers(publication.round))
+}
+
+async fn ensure_snapshot(cluster: &Cluster, volume: &str, name: &str) -> Result<()> {
+    let snapshots = cluster.snapshots(volume).await?;
+    match snapshots.iter().find(|snapshot| snapshot.name.as_ref().is_some_and(|full| full.snapshot == name)) {
+        Some(snapshot) if snapshot.sealed => Ok(()),
+        Some(_) => Err(Status::aborted(format!("snapshot {volume}@{name} is still being created"))),
+        None => cluster.create_snapshots(&[volume.into()], name, Vec::new()).await.map(drop),
+    }
+}

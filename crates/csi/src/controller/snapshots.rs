@@ -1,0 +1,235 @@
+//! Snapshots and group snapshots.
+//!
+//! In CSI, the name of a snapshot is unique among all volumes, and its id does not name its volume. Every call therefore
+//! starts from the list of all snapshots.
+
+use super::cluster::{Cluster, found};
+use super::page;
+use super::parameters::KUBERNETES_PREFIX;
+use crate::{Result, missing, names, required, signed, v1};
+use api::v1 as meta;
+use std::collections::{BTreeSet, HashMap};
+use tonic::Status;
+
+pub struct Snapshot {
+    id: String,
+    /// The current name of the volume.
+    pub volume: String,
+    /// The id by which Kubernetes knows or knew the volume. It differs from `volume` if the volume is retired.
+    volume_id: String,
+    pub name: String,
+    pub size: u64,
+    pub clones: Vec<String>,
+    sealed: bool,
+    created_ms: u64,
+}
+
+impl From<meta::Snapshot> for Snapshot {
+    fn from(snapshot: meta::Snapshot) -> Snapshot {
+        let meta::Snapshot { id, name, size, clones, sealed, created_ms, .. } = snapshot;
+        let meta::SnapshotName { volume, snapshot: name } = name.unwrap_or_default();
+        Snapshot {
+            id: hex::encode(id),
+            volume_id: volume.clone(),
+            volume,
+            name,
+            size,
+            clones,
+            sealed,
+            created_ms,
+        }
+    }
+}
+
+impl Snapshot {
+    fn describe(&self) -> v1::Snapshot {
+        let nanos = i32::try_from(self.created_ms % 1000 * 1_000_000).expect("less than a second");
+        v1::Snapshot {
+            size_bytes: signed(self.size),
+            snapshot_id: self.id.clone(),
+            source_volume_id: self.volume_id.clone(),
+            creation_time: Some(v1::Timestamp { seconds: signed(self.created_ms / 1000), nanos }),
+            ready_to_use: self.sealed,
+            group_snapshot_id: if names::is_group(&self.name) { self.name.clone() } else { String::new() },
+        }
+    }
+}
+
+/// Returns the snapshots that `filter` selects, except for those of policies and of read-only publications.
+async fn select(cluster: &Cluster, filter: impl Fn(&Snapshot) -> bool) -> Result<Vec<Snapshot>> {
+    let manual = cluster.snapshots("").await?.into_iter().filter(|snapshot| snapshot.policy.is_empty());
+    let mut selected: Vec<Snapshot> = manual.map(Snapshot::from).collect();
+    selected.retain(|snapshot| !names::is_readers(&snapshot.name) && filter(snapshot));
+    if selected.iter().any(|snapshot| snapshot.volume.contains(names::RETIRED_INFIX)) {
+        let retired = cluster.volumes().await?.into_iter().filter(|volume| !volume.retired_name.is_empty());
+        let former_names: HashMap<_, _> = retired.map(|volume| (volume.name, volume.retired_name)).collect();
+        for snapshot in &mut selected {
+            snapshot.volume_id = former_names.get(&snapshot.volume).unwrap_or(&snapshot.volume).clone();
+        }
+    }
+    Ok(selected)
+}
+
+/// Returns the snapshot with this id, or NOT_FOUND.
+pub async fn find(cluster: &Cluster, id: &str) -> Result<Snapshot> {
+    let snapshot = select(cluster, |snapshot| snapshot.id == id).await?.pop();
+    snapshot.ok_or_else(|| Status::not_found(format!("snapshot {id} does not exist")))
+}
+
+/// Creates the snapshot `name` of all `volumes`, unless it exists.
+async fn ensure(
+    cluster: &Cluster,
+    name: &str,
+    volumes: &[String],
+    labels: Vec<meta::Label>,
+) -> Result<Vec<Snapshot>> {
+    let existing = select(cluster, |snapshot| snapshot.name == name).await?;
+    if existing.is_empty() {
+        for volume in volumes {
+            cluster.volume(volume).await?;
+        }
+        return Ok(cluster
+            .create_snapshots(volumes, name, labels)
+            .await?
+            .into_iter()
+            .map(Snapshot::from)
+            .collect());
+    }
+    let sources: BTreeSet<&String> = existing.iter().map(|snapshot| &snapshot.volume_id).collect();
+    if sources != volumes.iter().collect() {
+        return Err(Status::already_exists(format!(
+            "snapshot {name} already exists, but of the volumes {sources:?}"
+        )));
+    }
+    // A snapshot that is not sealed can still be aborted, so its id must not be returned.
+    if existing.iter().any(|snapshot| !snapshot.sealed) {
+        return Err(Status::aborted(format!("snapshot {name} is still being created")));
+    }
+    Ok(existing)
+}
+
+/// Turns the object names that the sidecar adds to the parameters into labels, which show an administrator what a
+/// snapshot belongs to. Snapshot classes have no parameters of their own.
+fn labels(parameters: &HashMap<String, String>) -> Result<Vec<meta::Label>> {
+    let mut labels = Vec::new();
+    for (key, value) in parameters {
+        let key = match key.strip_prefix(KUBERNETES_PREFIX) {
+            Some("volumesnapshot/name" | "volumegroupsnapshot/name") => "kubernetes.name",
+            Some("volumesnapshot/namespace" | "volumegroupsnapshot/namespace") => "kubernetes.namespace",
+            Some(_) => continue,
+            None => {
+                return Err(Status::invalid_argument(format!(
+                    "the parameter {key} is unknown; a snapshot class accepts only {KUBERNETES_PREFIX}*"
+                )));
+            }
+        };
+        labels.push(meta::Label { key: key.into(), value: value.clone() });
+    }
+    Ok(labels)
+}
+
+pub async fn create(
+    cluster: Cluster,
+    request: v1::CreateSnapshotRequest,
+) -> Result<v1::CreateSnapshotResponse> {
+    let name = names::object(required("name", &request.name)?);
+    let volumes = [required("source_volume_id", &request.source_volume_id)?.to_owned()];
+    let snapshots = ensure(&cluster, &name, &volumes, labels(&request.parameters)?).await?;
+    Ok(v1::CreateSnapshotResponse { snapshot: snapshots.first().map(Snapshot::describe) })
+}
+
+pub async fn delete(
+    cluster: Cluster,
+    request: v1::DeleteSnapshotRequest,
+) -> Result<v1::DeleteSnapshotResponse> {
+    let id = required("snapshot_id", &request.snapshot_id)?;
+    if let Some(Snapshot { volume, name, .. }) = found(find(&cluster, id).await)? {
+        if names::is_group(&name) {
+            let message =
+                format!("snapshot {id} belongs to the group snapshot {name}; delete the group instead");
+            return Err(Status::invalid_argument(message));
+        }
+        cluster.release_snapshot(&volume, &name).await?;
+    }
+    Ok(v1::DeleteSnapshotResponse {})
+}
+
+pub async fn list(cluster: Cluster, request: v1::ListSnapshotsRequest) -> Result<v1::ListSnapshotsResponse> {
+    let matches = |filter: &str, value: &str| filter.is_empty() || filter == value;
+    let snapshots =
+        select(&cluster, |snapshot| snapshot.sealed && matches(&request.snapshot_id, &snapshot.id)).await?;
+    let entries = snapshots
+        .iter()
+        .filter(|snapshot| matches(&request.source_volume_id, &snapshot.volume_id))
+        .map(|snapshot| {
+            (snapshot.id.clone(), v1::list_snapshots_response::Entry { snapshot: Some(snapshot.describe()) })
+        });
+    let (entries, next_token) =
+        page::select(entries.collect(), &request.starting_token, request.max_entries)?;
+    Ok(v1::ListSnapshotsResponse { entries, next_token })
+}
+
+fn describe_group(id: &str, members: &[Snapshot]) -> v1::VolumeGroupSnapshot {
+    let mut snapshots: Vec<v1::Snapshot> = members.iter().map(Snapshot::describe).collect();
+    snapshots.sort_by(|a, b| a.source_volume_id.cmp(&b.source_volume_id));
+    v1::VolumeGroupSnapshot {
+        group_snapshot_id: id.into(),
+        creation_time: snapshots.first().and_then(|snapshot| snapshot.creation_time),
+        ready_to_use: snapshots.iter().all(|snapshot| snapshot.ready_to_use),
+        snapshots,
+    }
+}
+
+/// Returns the members of a group. Fails if the caller has listed the members, and one is missing from that list.
+async fn members(cluster: &Cluster, group: &str, expected: &[String]) -> Result<Vec<Snapshot>> {
+    required("group_snapshot_id", group)?;
+    let members = select(cluster, |snapshot| snapshot.name == group && names::is_group(group)).await?;
+    match members.iter().find(|member| !expected.is_empty() && !expected.contains(&member.id)) {
+        Some(Snapshot { id, .. }) => Err(Status::invalid_argument(format!(
+            "group snapshot {group} contains snapshot {id}, which the request does not list"
+        ))),
+        None => Ok(members),
+    }
+}
+
+pub async fn create_group(
+    cluster: Cluster,
+    request: v1::CreateVolumeGroupSnapshotRequest,
+) -> Result<v1::CreateVolumeGroupSnapshotResponse> {
+    let id = names::group(required("name", &request.name)?);
+    if request.source_volume_ids.is_empty() {
+        return Err(missing("source_volume_ids"));
+    }
+    let members = ensure(&cluster, &id, &request.source_volume_ids, labels(&request.parameters)?).await?;
+    Ok(v1::CreateVolumeGroupSnapshotResponse { group_snapshot: Some(describe_group(&id, &members)) })
+}
+
+pub async fn get_group(
+    cluster: Cluster,
+    request: v1::GetVolumeGroupSnapshotRequest,
+) -> Result<v1::GetVolumeGroupSnapshotResponse> {
+    let id = &request.group_snapshot_id;
+    let members = members(&cluster, id, &request.snapshot_ids).await?;
+    if members.is_empty() {
+        return Err(Status::not_found(format!("group snapshot {id} does not exist")));
+    }
+    if let Some(absent) =
+        request.snapshot_ids.iter().find(|id| members.iter().all(|member| member.id != **id))
+    {
+        return Err(Status::invalid_argument(format!(
+            "group snapshot {id} does not contain snapshot {absent}"
+        )));
+    }
+    Ok(v1::GetVolumeGroupSnapshotResponse { group_snapshot: Some(describe_group(id, &members)) })
+}
+
+pub async fn delete_group(
+    cluster: Cluster,
+    request: v1::DeleteVolumeGroupSnapshotRequest,
+) -> Result<v1::DeleteVolumeGroupSnapshotResponse> {
+    // An interrupted call may have deleted some members already.
+    for member in members(&cluster, &request.group_snapshot_id, &request.snapshot_ids).await? {
+        cluster.release_snapshot(&member.volume, &member.name).await?;
+    }
+    Ok(v1::DeleteVolumeGroupSnapshotResponse {})
+}

@@ -1,0 +1,279 @@
+//! Creates, grows, lists and deletes volumes.
+
+use super::cluster::{Cluster, found, retry_on};
+use super::parameters::{Parameters, SizeRange};
+use super::{page, publications, snapshots};
+use crate::access::Access;
+use crate::v1::volume_content_source::Type as Source;
+use crate::{Result, missing, names, required, signed, v1};
+use api::v1 as meta;
+use client::control::request_id;
+use tonic::{Code, Status};
+
+/// The fields of a `CreateVolumeRequest`, validated.
+struct NewVolume {
+    name: String,
+    range: SizeRange,
+    /// The size that the file system needs.
+    minimum_size: u64,
+    parameters: Parameters,
+    source: Option<Source>,
+}
+
+pub async fn create(cluster: Cluster, request: v1::CreateVolumeRequest) -> Result<v1::CreateVolumeResponse> {
+    let new = NewVolume {
+        name: names::object(required("name", &request.name)?),
+        minimum_size: minimum_size(&request.volume_capabilities)?,
+        range: SizeRange::parse(request.capacity_range)?,
+        parameters: Parameters::parse(&request.parameters)?,
+        source: request.volume_content_source.clone().and_then(|source| source.r#type),
+    };
+    let nodes = cluster.nodes().await?;
+    match found(cluster.volume(&new.name).await)? {
+        Some(existing) => new.check_existing(&cluster, &existing).await?,
+        None => {
+            let near = new.home_node(request.accessibility_requirements.as_ref(), &nodes)?;
+            let result = new.create(&cluster, near, &nodes).await;
+            // The request of a driver that was killed can still take effect. If that is not what took the name, the
+            // volume belongs to another user.
+            if result.as_ref().is_err_and(|error| error.code() == Code::AlreadyExists)
+                && cluster.any_volume(&new.name).await?.is_some()
+            {
+                retry_on(Code::AlreadyExists, result)?;
+            } else {
+                result?;
+            }
+        }
+    }
+    let volume = cluster.ready_volume(&new.name).await?;
+    let confines_pods = |node: &&meta::StorageNode| {
+        new.parameters.locality_required && volume.shares.iter().any(|share| share.node == node.id)
+    };
+    let accessible_topology =
+        nodes.iter().filter(confines_pods).map(|node| names::topology(Some(&node.name))).collect();
+    let context = new.parameters.mkfs_options.map(|options| (names::MKFS_OPTIONS_KEY.into(), options));
+    let volume = v1::Volume {
+        capacity_bytes: signed(volume.size),
+        volume_id: new.name,
+        volume_context: context.into_iter().collect(),
+        content_source: request.volume_content_source,
+        accessible_topology,
+    };
+    Ok(v1::CreateVolumeResponse { volume: Some(volume) })
+}
+
+/// Validates the capabilities, and returns the size that they need.
+fn minimum_size(capabilities: &[v1::VolumeCapability]) -> Result<u64> {
+    let sizes = capabilities.iter().map(|capability| Ok(Access::parse(Some(capability))?.minimum_size()));
+    sizes.collect::<Result<Vec<u64>>>()?.into_iter().max().ok_or_else(|| missing("volume_capabilities"))
+}
+
+impl NewVolume {
+    /// Returns the id of the node that should get a replica, or 0 for any.
+    fn home_node(
+        &self,
+        requirement: Option<&v1::TopologyRequirement>,
+        nodes: &[meta::StorageNode],
+    ) -> Result<u32> {
+        let Some(requirement) = requirement else { return Ok(0) };
+        let mut candidates = requirement.preferred.iter().chain(&requirement.requisite).map(|topology| {
+            let name = names::storage_node(topology)?;
+            nodes.iter().find(|node| node.name == name && node.available > 0).map(|node| node.id)
+        });
+        if !self.parameters.locality_required {
+            // Only the first topology is that of the pod's host.
+            return Ok(candidates.next().flatten().unwrap_or(0));
+        }
+        candidates.flatten().next().ok_or_else(|| {
+            Status::resource_exhausted(format!(
+                "volume {} has `locality: required`, but none of the permitted hosts is a storage node with \
+                 free space; use `locality: preferred`",
+                self.name
+            ))
+        })
+    }
+
+    async fn create(&self, cluster: &Cluster, near: u32, nodes: &[meta::StorageNode]) -> Result<()> {
+        let (name, request_id) = (self.name.clone(), request_id());
+        let (min_in_sync, write_through) =
+            (self.parameters.min_in_sync.unwrap_or(0), self.parameters.write_through);
+        let (source, snapshot, source_size) = match &self.source {
+            Some(Source::Volume(source)) => {
+                let volume = cluster.volume(&source.volume_id).await?;
+                (volume.name, String::new(), volume.size)
+            }
+            Some(Source::Snapshot(source)) => {
+                let snapshot = snapshots::find(cluster, &source.snapshot_id).await?;
+                (snapshot.volume, snapshot.name, snapshot.size)
+            }
+            None => {
+                let size = self.range.or_default().choose(self.minimum_size)?;
+                let copies = self.parameters.copies.unwrap_or(0);
+                let request = meta::CreateVolumeRequest {
+                    name,
+                    size,
+                    copies,
+                    min_in_sync,
+                    write_through,
+                    near,
+                    request_id,
+                    ..Default::default()
+                };
+                return cluster.create(request).await;
+            }
+        };
+        let request = meta::CloneVolumeRequest {
+            source,
+            snapshot,
+            name,
+            size: self.range.choose(source_size.max(self.minimum_size))?,
+            // With 0, the clone would take the source's settings instead of those of its own StorageClass.
+            copies: self.parameters.effective_copies(nodes),
+            min_in_sync,
+            write_through,
+            fail_when_degraded: false,
+            near,
+            request_id,
+        };
+        retry_on(Code::NotFound, cluster.create_clone(request).await)
+    }
+
+    /// Fails unless `existing` could be the result of this request.
+    async fn check_existing(&self, cluster: &Cluster, existing: &meta::Volume) -> Result<()> {
+        let conflict = if !self.range.contains(existing.size) || existing.size < self.minimum_size {
+            Some(format!("its size is {} bytes", existing.size))
+        } else if !self.is_source_of(cluster, existing).await? {
+            Some("it has another source".into())
+        } else {
+            self.parameters.conflict(existing)
+        };
+        conflict.map_or(Ok(()), |conflict| {
+            Err(Status::already_exists(format!("volume {} already exists, but {conflict}", self.name)))
+        })
+    }
+
+    async fn is_source_of(&self, cluster: &Cluster, existing: &meta::Volume) -> Result<bool> {
+        // If the source has been deleted since, any clone is accepted. Refusing would leak the volume.
+        let is_clone = !existing.parent.is_empty();
+        Ok(match &self.source {
+            None => !is_clone,
+            Some(Source::Volume(source)) => {
+                existing.parent.split(['@', ' ']).next() == Some(&source.volume_id)
+                    || is_clone && found(cluster.volume(&source.volume_id).await)?.is_none()
+            }
+            Some(Source::Snapshot(source)) => found(snapshots::find(cluster, &source.snapshot_id).await)?
+                .map_or(is_clone, |snapshot| snapshot.clones.contains(&self.name)),
+        })
+    }
+}
+
+pub async fn delete(cluster: Cluster, request: v1::DeleteVolumeRequest) -> Result<v1::DeleteVolumeResponse> {
+    if let Some(volume) = found(cluster.volume(required("volume_id", &request.volume_id)?).await)? {
+        // A leftover snapshot for readers would keep the retired volume forever.
+        publications::release_unused_snapshots(&cluster, &volume).await?;
+        found(cluster.retire(&volume.name).await)?;
+    }
+    Ok(v1::DeleteVolumeResponse {})
+}
+
+pub async fn expand(
+    cluster: Cluster,
+    request: v1::ControllerExpandVolumeRequest,
+) -> Result<v1::ControllerExpandVolumeResponse> {
+    let name = required("volume_id", &request.volume_id)?;
+    let range = SizeRange::parse(Some(request.capacity_range.ok_or_else(|| missing("capacity_range"))?))?;
+    if cluster.volume(name).await?.size < range.required {
+        cluster.grow(name, range.choose(0)?).await?;
+    }
+    let capacity_bytes = signed(cluster.ready_volume(name).await?.size);
+    // A raw block device needs the node too, which waits until the kernel has the new size.
+    Ok(v1::ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required: true })
+}
+
+pub async fn validate(
+    cluster: Cluster,
+    request: v1::ValidateVolumeCapabilitiesRequest,
+) -> Result<v1::ValidateVolumeCapabilitiesResponse> {
+    let v1::ValidateVolumeCapabilitiesRequest { volume_id, volume_context, volume_capabilities, parameters } =
+        request;
+    required("volume_id", &volume_id)?;
+    if volume_capabilities.is_empty() {
+        return Err(missing("volume_capabilities"));
+    }
+    let volume = cluster.volume(&volume_id).await?;
+    let conflict = match (minimum_size(&volume_capabilities), Parameters::parse(&parameters)) {
+        (Err(error), _) | (_, Err(error)) => Some(error.message().to_owned()),
+        (Ok(size), _) if size > volume.size => Some(format!("the file system needs {size} bytes")),
+        (_, Ok(parsed)) => parsed.conflict(&volume).filter(|_| !parameters.is_empty()),
+    };
+    let confirmed = v1::validate_volume_capabilities_response::Confirmed {
+        volume_context,
+        volume_capabilities,
+        parameters,
+    };
+    Ok(v1::ValidateVolumeCapabilitiesResponse {
+        confirmed: conflict.is_none().then_some(confirmed),
+        message: conflict.unwrap_or_default(),
+    })
+}
+
+pub async fn list(cluster: Cluster, request: v1::ListVolumesRequest) -> Result<v1::ListVolumesResponse> {
+    use v1::list_volumes_response::{Entry, VolumeStatus};
+    let entry = |volume: meta::VolumeSummary| {
+        let published_node_ids = volume.published_to.iter().map(|host| names::node_id(host)).collect();
+        let listed = v1::Volume {
+            capacity_bytes: signed(volume.size),
+            volume_id: volume.name.clone(),
+            ..Default::default()
+        };
+        (volume.name, Entry { volume: Some(listed), status: Some(VolumeStatus { published_node_ids }) })
+    };
+    let volumes = cluster.volumes().await?.into_iter().filter(|volume| volume.retired_name.is_empty());
+    let (entries, next_token) =
+        page::select(volumes.map(entry).collect(), &request.starting_token, request.max_entries)?;
+    Ok(v1::ListVolumesResponse { entries, next_token })
+}
+
+pub async fn capacity(cluster: Cluster, request: v1::GetCapacityRequest) -> Result<v1::GetCapacityResponse> {
+    let parameters = Parameters::parse(&request.parameters)?;
+    let nodes = cluster.nodes().await?;
+    let free = nodes.iter().map(|node| node.available).collect();
+    let mut available = usable_bytes(free, parameters.effective_copies(&nodes));
+    if let Some(topology) = request.accessible_topology.filter(|_| parameters.locality_required) {
+        let home = nodes.iter().find(|node| Some(node.name.as_str()) == names::storage_node(&topology));
+        available = available.min(home.map_or(0, |node| node.available));
+    }
+    // For capacity tracking, the provisioner sends a capability without an access mode.
+    let mut complete = request
+        .volume_capabilities
+        .iter()
+        .filter(|capability| capability.access_mode.is_some_and(|access| access.mode != 0));
+    if complete.any(|capability| Access::parse(Some(capability)).is_err()) {
+        available = 0;
+    }
+    Ok(v1::GetCapacityResponse { available_capacity: signed(available) })
+}
+
+/// Returns how much data fits on nodes with `free` bytes each, if every byte needs `copies` different nodes.
+fn usable_bytes(mut free: Vec<u64>, copies: u32) -> u64 {
+    // The largest k nodes can hold at most k copies, so the other nodes must hold the other copies.
+    free.sort_unstable_by(|a, b| b.cmp(a));
+    let limits = (1..=u64::from(copies))
+        .rev()
+        .enumerate()
+        .map(|(k, others)| free.iter().skip(k).sum::<u64>() / others);
+    limits.min().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_node_counts_for_only_one_copy() {
+        assert_eq!(usable_bytes(vec![90, 90, 90, 90], 3), 120);
+        assert_eq!(usable_bytes(vec![10, 1000, 30], 3), 10);
+        assert_eq!(usable_bytes(vec![10, 1000, 30], 2), 40);
+        assert_eq!(usable_bytes(vec![100, 100], 3), 0);
+    }
+}

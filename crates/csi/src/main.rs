@@ -1,0 +1,10 @@
+//! `blockd-csi`, the controller and the node plugin for Kubernetes.
+
+use clap::Parser;
+use std::process::ExitCode;
+
+fn main() -> ExitCode {
+    let arguments = csi::Arguments::parse();
+    daemon::abort_on_panic();
+    daemon::finish(csi::run(arguments).map(|()| ExitCode::SUCCESS))
+}

@@ -1,0 +1,115 @@
+//! The identifiers that Kubernetes stores. They must mean the same in every later release.
+//!
+//! | CSI | blockd |
+//! | --- | --- |
+//! | volume id | the volume's name |
+//! | snapshot id | the snapshot's id in hexadecimal, because deleting its volume changes its full name |
+//! | group snapshot id | the name that all members have, `csi-group-HASH` |
+//! | node id | `blockd:` and the name under which volumes are published to the host |
+
+use crate::v1::Topology;
+use aws_lc_rs::digest::{SHA256, digest};
+
+/// The driver's name in Kubernetes.
+pub const DRIVER: &str = "csi.blockd.io";
+/// The entry of the publish context that names the snapshot which a reader maps.
+pub const SNAPSHOT_KEY: &str = "snapshot";
+/// The StorageClass parameter, and the entry of the volume context, with additional arguments for mkfs.
+pub const MKFS_OPTIONS_KEY: &str = "mkfsOptions";
+/// The part of a retired volume's name that follows its former name.
+pub const RETIRED_INFIX: &str = ".deleted-";
+
+const TOPOLOGY_KEY: &str = "topology.blockd.io/node";
+/// The topology of hosts that are not storage nodes.
+const NO_NODE: &str = "none";
+const NODE_ID_PREFIX: &str = "blockd:";
+/// Every name that the driver invents starts with this prefix, and no name that it takes from a request does.
+const RESERVED_PREFIX: &str = "csi-";
+const GROUP_PREFIX: &str = "csi-group-";
+const READERS_PREFIX: &str = "csi-readers-";
+/// Longer names are hashed, which leaves space for suffixes.
+const VERBATIM_MAX: usize = 63;
+
+/// Returns whether a volume or snapshot can have this name.
+pub fn is_valid(name: &str) -> bool {
+    (1..=proto::limits::NAME_MAX).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'))
+        && !name.starts_with(['-', '.'])
+}
+
+/// Returns the name of the volume or snapshot that a request calls `name`, which may be any text.
+pub fn object(name: &str) -> String {
+    let is_reserved = name.starts_with(RESERVED_PREFIX) || name.contains(RETIRED_INFIX);
+    match is_valid(name) && name.len() <= VERBATIM_MAX && !is_reserved {
+        true => name.into(),
+        false => format!("{RESERVED_PREFIX}{}", hash(name)),
+    }
+}
+
+/// Returns the id of the group snapshot that a request calls `name`.
+pub fn group(name: &str) -> String {
+    format!("{GROUP_PREFIX}{}", hash(name))
+}
+
+pub fn is_group(snapshot: &str) -> bool {
+    snapshot.starts_with(GROUP_PREFIX)
+}
+
+/// Returns the name of the snapshot that the hosts of a read-only publication map.
+pub fn readers(round: u64) -> String {
+    format!("{READERS_PREFIX}{round}")
+}
+
+pub fn is_readers(snapshot: &str) -> bool {
+    snapshot.starts_with(READERS_PREFIX)
+}
+
+fn hash(name: &str) -> String {
+    hex::encode(&digest(&SHA256, name.as_bytes()).as_ref()[..16])
+}
+
+pub fn node_id(host: &str) -> String {
+    format!("{NODE_ID_PREFIX}{host}")
+}
+
+/// Returns the host with this node id, or `None` if no node plugin can have reported the id.
+pub fn host(node_id: &str) -> Option<&str> {
+    node_id.strip_prefix(NODE_ID_PREFIX).filter(|host| !host.is_empty())
+}
+
+/// Returns the topology of a storage node, or of all other hosts.
+pub fn topology(node: Option<&str>) -> Topology {
+    Topology { segments: [(TOPOLOGY_KEY.into(), node.unwrap_or(NO_NODE).into())].into() }
+}
+
+/// The inverse of [`topology`].
+pub fn storage_node(topology: &Topology) -> Option<&str> {
+    topology.segments.get(TOPOLOGY_KEY).map(String::as_str).filter(|node| *node != NO_NODE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_from_kubernetes_are_kept() {
+        let name = "pvc-0b5ad7a2-3c1e-4a56-9d53-6f1f0d7c8e21";
+        assert_eq!(object(name), name);
+    }
+
+    #[test]
+    fn the_hash_is_the_start_of_sha_256() {
+        assert_eq!(group("abc"), "csi-group-ba7816bf8f01cfea414140de5dae2223");
+    }
+
+    #[test]
+    fn other_names_become_valid_and_cannot_imitate_the_drivers_own() {
+        let long = "x".repeat(128);
+        for name in ["a b", "-a", "größe", "a.deleted-v1", &long, &readers(7), &group("g"), &object("a b")]
+        {
+            let mapped = object(name);
+            assert!(is_valid(&mapped) && mapped != name, "{name}");
+            assert!(!is_readers(&mapped) && !is_group(&mapped), "{name}");
+        }
+    }
+}

@@ -1,0 +1,404 @@
+//! Stages and publishes volumes on this host.
+//!
+//! Staging maps the volume and, unless it is a raw block device, mounts it at the staging path. Publishing binds that
+//! mount, or the device node, to a pod's target path.
+
+use super::file_system::{LockedDevice, Unsuitable};
+use super::mounts::{self, Mount};
+use crate::access::{Access, FileSystem, MountOptions};
+use crate::{Result, credential, names, required, signed, v1};
+use anyhow::Context;
+use mapper::host::{Client, Device, ErrorKind, MapRequest, State};
+use std::collections::HashMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use tonic::Status;
+
+/// How often the credential is checked for changes.
+const CREDENTIAL_INTERVAL: Duration = Duration::from_secs(10);
+/// How long unmapping waits for a device's last user, such as udev, to close it.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The number of devices that are created at once. Each starts a process that connects to metad, and hundreds of those
+/// would slow each other down until all of them time out.
+const CONCURRENT_MAPS: usize = 4;
+
+pub struct Host {
+    /// The name under which volumes are published to this host.
+    name: String,
+    mapper: Client,
+    map_permits: Semaphore,
+    credential: PathBuf,
+    max_volumes: u32,
+}
+
+/// The fields that `NodeStageVolume` and `NodePublishVolume` share.
+struct Staging<'a> {
+    volume: &'a str,
+    path: &'a Path,
+    access: Access,
+    /// The snapshot that stands in for the volume if that is published read-only.
+    snapshot: Option<&'a String>,
+    mkfs_options: &'a str,
+}
+
+impl<'a> Staging<'a> {
+    fn parse(
+        volume: &'a str,
+        path: &'a str,
+        capability: Option<&v1::VolumeCapability>,
+        publish_context: &'a HashMap<String, String>,
+        volume_context: &'a HashMap<String, String>,
+    ) -> Result<Staging<'a>> {
+        let staging = Staging {
+            volume: required("volume_id", volume)?,
+            access: Access::parse(capability)?,
+            path: absolute("staging_target_path", path)?,
+            snapshot: publish_context.get(names::SNAPSHOT_KEY),
+            mkfs_options: volume_context.get(names::MKFS_OPTIONS_KEY).map_or("", String::as_str),
+        };
+        if !names::is_valid(volume) {
+            return Err(Status::not_found(format!("volume {volume} does not exist")));
+        }
+        if staging.access.read_only && staging.snapshot.is_none() {
+            return Err(Status::failed_precondition(format!("volume {volume} is not published read-only")));
+        }
+        Ok(staging)
+    }
+
+    /// Returns the mount of `device` at the staging path.
+    fn mount_of(&self, device: &Device) -> Result<Option<Mount>> {
+        Ok(mounts::at(self.path).map_err(failure(self.volume))?.filter(|mount| mount.is_of(&device.path)))
+    }
+
+    /// Formats, mounts and grows the file system, as far as that has not been done.
+    fn mount(&self, device: &Device, options: &MountOptions) -> anyhow::Result<()> {
+        let locked = LockedDevice::open(&device.path)?;
+        if !mounts::at(self.path)?.is_some_and(|mount| mount.is_of(&device.path)) {
+            // Any other mount at this path is that of an earlier device.
+            mounts::unmount(self.path)?;
+            fs::create_dir_all(self.path)
+                .with_context(|| format!("cannot create {}", self.path.display()))?;
+            locked.mount(self.path, options, self.mkfs_options, device.read_only)?;
+        }
+        // The volume may be larger than the snapshot from which it was restored.
+        grow(&locked, device)
+    }
+}
+
+impl Host {
+    pub fn new(name: String, mapping_socket: &Path, credential: PathBuf, max_volumes: u32) -> Host {
+        let (mapper, map_permits) = (Client::new(mapping_socket), Semaphore::new(CONCURRENT_MAPS));
+        Host { name, mapper, map_permits, credential, max_volumes }
+    }
+
+    /// Runs `work` on a thread that may block.
+    pub async fn blocking<T: Send + 'static>(
+        self: Arc<Self>,
+        work: impl FnOnce(&Host) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let result = tokio::task::spawn_blocking(move || work(&self)).await;
+        result.map_err(|_| Status::unavailable("the driver is stopping"))?
+    }
+
+    /// Sends each new credential to the mapping service, whose devices need it to reconnect. It never returns.
+    pub async fn forward_credential(self: Arc<Self>) {
+        let mut sent = None;
+        loop {
+            let version = Some(credential::Version::read(&self.credential));
+            if version != sent {
+                match self.clone().blocking(Host::send_credential).await {
+                    Ok(()) => sent = version,
+                    Err(error) => tracing::warn!(cause = error.message(), "cannot pass on the credential"),
+                }
+            }
+            tokio::time::sleep(CREDENTIAL_INTERVAL).await;
+        }
+    }
+
+    fn send_credential(&self) -> Result<()> {
+        self.mapper.set_credential(&self.credential).map_err(status)
+    }
+
+    /// Returns the name of this host in the cluster, if it is a storage node.
+    pub fn storage_node(&self) -> Result<Option<String>> {
+        Ok(self.mapper.info().map_err(status)?.node)
+    }
+
+    pub fn info(&self) -> Result<v1::NodeGetInfoResponse> {
+        Ok(v1::NodeGetInfoResponse {
+            node_id: names::node_id(&self.name),
+            max_volumes_per_node: self.max_volumes.into(),
+            accessible_topology: Some(names::topology(self.storage_node()?.as_deref())),
+        })
+    }
+
+    pub fn stage(&self, request: &v1::NodeStageVolumeRequest) -> Result<v1::NodeStageVolumeResponse> {
+        let staging = Staging::parse(
+            &request.volume_id,
+            &request.staging_target_path,
+            request.volume_capability.as_ref(),
+            &request.publish_context,
+            &request.volume_context,
+        )?;
+        let device = self.map(&staging)?;
+        self.mount(&staging, &device)?;
+        Ok(v1::NodeStageVolumeResponse {})
+    }
+
+    /// Returns a working device, after replacing one that is left from an earlier publication.
+    fn map(&self, staging: &Staging) -> Result<Device> {
+        let (volume, host, snapshot) = (staging.volume.into(), self.name.clone(), staging.snapshot.cloned());
+        let request = MapRequest { volume, host, snapshot };
+        let map = || {
+            let _permit = Handle::current().block_on(self.map_permits.acquire());
+            self.mapper.set_credential(&self.credential).and_then(|()| self.mapper.map(&request))
+        };
+        match map() {
+            Err(error) if matches!(error.kind, ErrorKind::Fenced | ErrorKind::InUse) => {
+                tracing::warn!(volume = staging.volume, cause = error.message, "replacing the device");
+                self.release(staging.volume, staging.path)?;
+                map().map_err(status)
+            }
+            result => result.map_err(status),
+        }
+    }
+
+    fn mount(&self, staging: &Staging, device: &Device) -> Result<()> {
+        let (volume, existing) = (staging.volume, staging.mount_of(device)?);
+        if let Some(Mount { file_system, .. }) = &existing {
+            let accepts = |options: &MountOptions| {
+                options.file_system.is_none_or(|wanted| wanted.name() == file_system)
+            };
+            if !staging.access.mount.as_ref().is_some_and(accepts) {
+                return Err(Status::already_exists(format!(
+                    "volume {volume} is already staged as {file_system}"
+                )));
+            }
+        }
+        let Some(options) = &staging.access.mount else { return Ok(()) };
+        let result = staging.mount(device, options).map_err(failure(volume));
+        // The kubelet does not unstage a volume whose staging has failed.
+        if result.is_err()
+            && existing.is_none()
+            && let Err(error) = self.release(volume, staging.path)
+        {
+            tracing::warn!(volume, cause = error.message(), "cannot undo the staging");
+        }
+        result
+    }
+
+    pub fn unstage(&self, request: &v1::NodeUnstageVolumeRequest) -> Result<v1::NodeUnstageVolumeResponse> {
+        let volume = required("volume_id", &request.volume_id)?;
+        self.release(volume, absolute("staging_target_path", &request.staging_target_path)?)?;
+        Ok(v1::NodeUnstageVolumeResponse {})
+    }
+
+    /// Unmounts the staging path and removes the device. Only a fenced or failed device is taken from its users.
+    fn release(&self, volume: &str, staging_path: &Path) -> Result<()> {
+        mounts::unmount(staging_path).map_err(failure(volume))?;
+        let start = Instant::now();
+        while let Some(device) = self.device(volume)? {
+            let is_dead = matches!(device.state, State::Fenced | State::Failed);
+            // A bound device node does not keep the device open, and would lead to the next volume with its number.
+            for mount in
+                mounts::all().map_err(failure(volume))?.iter().filter(|mount| mount.is_node(&device.path))
+            {
+                if !is_dead {
+                    let message = format!("volume {volume} is still published at {}", mount.path.display());
+                    return Err(Status::failed_precondition(message));
+                }
+                mounts::unmount(&mount.path).map_err(failure(volume))?;
+            }
+            match self.mapper.unmap(volume, is_dead) {
+                // The device may also have noticed only now that it is fenced.
+                Err(_) if start.elapsed() < CLOSE_TIMEOUT => std::thread::sleep(RETRY_INTERVAL),
+                result => return result.map_err(status),
+            }
+        }
+        Ok(())
+    }
+
+    fn device(&self, volume: &str) -> Result<Option<Device>> {
+        if names::is_valid(volume) { self.mapper.get(volume).map_err(status) } else { Ok(None) }
+    }
+
+    pub fn publish(&self, request: &v1::NodePublishVolumeRequest) -> Result<v1::NodePublishVolumeResponse> {
+        let target = absolute("target_path", &request.target_path)?;
+        let staging = Staging::parse(
+            &request.volume_id,
+            &request.staging_target_path,
+            request.volume_capability.as_ref(),
+            &request.publish_context,
+            &request.volume_context,
+        )?;
+        let (volume, is_block) = (staging.volume, staging.access.mount.is_none());
+        // If a host was fenced and gets the volume back, its kubelet may believe that the volume is still staged.
+        let device = self.map(&staging)?;
+        if is_block || staging.mount_of(&device)?.is_none() {
+            self.mount(&staging, &device)?;
+        }
+        let is_staged_read_only =
+            device.read_only || staging.mount_of(&device)?.is_some_and(|mount| mount.read_only);
+        let read_only = request.readonly || is_staged_read_only;
+        if is_block && read_only && !device.read_only {
+            // A read-only mount of a device node does not prevent writes to the device.
+            return Err(Status::failed_precondition(format!(
+                "raw block volume {volume} is attached for writing, so it cannot be read-only for one pod; use \
+                 the access mode ReadOnlyMany, or remove readOnly from the pod"
+            )));
+        }
+        if let Some(mount) =
+            mounts::at(target).map_err(failure(volume))?.filter(|mount| mount.is_of(&device.path))
+        {
+            if mount.read_only != read_only || mount.is_node(&device.path) != is_block {
+                let message =
+                    format!("volume {volume} is already published at {} in another way", target.display());
+                return Err(Status::already_exists(message));
+            }
+            return Ok(v1::NodePublishVolumeResponse {});
+        }
+        let is_of_a_pod = |mount: &Mount| mount.is_of(&device.path) && !mount.is_at(staging.path);
+        if staging.access.single_pod
+            && let Some(other) = mounts::all().map_err(failure(volume))?.into_iter().find(is_of_a_pod)
+        {
+            return Err(Status::failed_precondition(format!(
+                "volume {volume} is ReadWriteOncePod and is already published at {}",
+                other.path.display()
+            )));
+        }
+        let source = if is_block { device.path.as_path() } else { staging.path };
+        create_target(target, is_block)
+            .and_then(|()| mounts::bind(source, target, read_only))
+            .map_err(failure(volume))?;
+        Ok(v1::NodePublishVolumeResponse {})
+    }
+
+    /// Returns the device of a volume and its mount at `path`, or NOT_FOUND.
+    fn find(&self, volume: &str, path: &str) -> Result<(Device, Mount)> {
+        let (volume, path) = (required("volume_id", volume)?, required("volume_path", path)?);
+        let found = self.device(volume)?.zip(mounts::at(Path::new(path)).map_err(failure(volume))?);
+        found
+            .filter(|(device, mount)| mount.is_of(&device.path))
+            .ok_or_else(|| Status::not_found(format!("volume {volume} is not mounted at {path}")))
+    }
+
+    pub fn expand(&self, request: &v1::NodeExpandVolumeRequest) -> Result<v1::NodeExpandVolumeResponse> {
+        use v1::volume_capability::AccessType;
+        let volume = &request.volume_id;
+        let access_type =
+            request.volume_capability.as_ref().and_then(|capability| capability.access_type.as_ref());
+        let (mut device, is_block) = match self.device(volume)? {
+            // The path may be the staging path, at which a raw block device has no mount.
+            Some(device)
+                if matches!(access_type, Some(AccessType::Block(_))) && !request.volume_path.is_empty() =>
+            {
+                (device, true)
+            }
+            _ => self.find(volume, &request.volume_path).map(|(device, mount)| {
+                let is_block = mount.is_node(&device.path);
+                (device, is_block)
+            })?,
+        };
+        // Readers have a snapshot, which cannot grow. The next writer grows the file system when it stages the volume.
+        if !device.read_only {
+            let size = request.capacity_range.and_then(|range| range.required_bytes.try_into().ok());
+            device = self.mapper.resize(volume, size.unwrap_or(0)).map_err(status)?;
+            if !is_block {
+                LockedDevice::open(&device.path)
+                    .and_then(|locked| grow(&locked, &device))
+                    .map_err(failure(volume))?;
+            }
+        }
+        Ok(v1::NodeExpandVolumeResponse { capacity_bytes: signed(device.size) })
+    }
+
+    pub fn statistics(
+        &self,
+        request: &v1::NodeGetVolumeStatsRequest,
+    ) -> Result<v1::NodeGetVolumeStatsResponse> {
+        use v1::volume_usage::Unit;
+        let usage = |unit: Unit, [total, used, available]: [u64; 3]| v1::VolumeUsage {
+            unit: unit.into(),
+            total: signed(total),
+            used: signed(used),
+            available: signed(available),
+        };
+        let (device, mount) = self.find(&request.volume_id, &request.volume_path)?;
+        if mount.is_node(&device.path) {
+            return Ok(v1::NodeGetVolumeStatsResponse {
+                usage: vec![usage(Unit::Bytes, [device.size, 0, 0])],
+            });
+        }
+        let counts =
+            rustix::fs::statvfs(&mount.path).context("statvfs").map_err(failure(&request.volume_id))?;
+        let blocks = [counts.f_blocks, counts.f_blocks.saturating_sub(counts.f_bfree), counts.f_bavail];
+        let inodes = [counts.f_files, counts.f_files.saturating_sub(counts.f_ffree), counts.f_ffree];
+        let bytes = blocks.map(|blocks| blocks.saturating_mul(counts.f_frsize));
+        Ok(v1::NodeGetVolumeStatsResponse {
+            usage: vec![usage(Unit::Bytes, bytes), usage(Unit::Inodes, inodes)],
+        })
+    }
+}
+
+pub fn unpublish(request: &v1::NodeUnpublishVolumeRequest) -> Result<v1::NodeUnpublishVolumeResponse> {
+    let volume = required("volume_id", &request.volume_id)?;
+    remove_target(absolute("target_path", &request.target_path)?).map_err(failure(volume))?;
+    Ok(v1::NodeUnpublishVolumeResponse {})
+}
+
+/// Creates an empty file or directory, in place of any mount of an earlier device.
+fn create_target(target: &Path, is_file: bool) -> anyhow::Result<()> {
+    mounts::unmount(target)?;
+    let result = match is_file {
+        true if target.is_file() => Ok(()),
+        true => fs::File::create_new(target).map(drop),
+        false => fs::create_dir_all(target),
+    };
+    result.with_context(|| format!("cannot create {}", target.display()))
+}
+
+fn remove_target(target: &Path) -> anyhow::Result<()> {
+    mounts::unmount(target)?;
+    match if target.is_dir() { fs::remove_dir(target) } else { fs::remove_file(target) } {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        result => result.with_context(|| format!("cannot remove {}", target.display())),
+    }
+}
+
+/// Grows the file system on `device`, unless all its mounts are read-only.
+fn grow(locked: &LockedDevice, device: &Device) -> anyhow::Result<()> {
+    let writable =
+        mounts::all()?.into_iter().find(|mount| mount.is_file_system_on(&device.path) && !mount.read_only);
+    match writable.and_then(|mount| FileSystem::parse(&mount.file_system).zip(Some(mount.path))) {
+        Some((file_system, path)) => locked.grow(file_system, &path),
+        None => Ok(()),
+    }
+}
+
+fn absolute<'a>(field: &str, path: &'a str) -> Result<&'a Path> {
+    let path = Some(Path::new(required(field, path)?)).filter(|path| path.is_absolute());
+    path.ok_or_else(|| Status::invalid_argument(format!("{field} must be an absolute path")))
+}
+
+fn status(error: mapper::host::Error) -> Status {
+    match error.kind {
+        ErrorKind::NotPublished | ErrorKind::InUse | ErrorKind::Fenced => {
+            Status::failed_precondition(error.message)
+        }
+        ErrorKind::Unavailable => Status::unavailable(error.message),
+        ErrorKind::Other => Status::internal(error.message),
+    }
+}
+
+/// Returns the conversion for errors of this host's devices, files and programs.
+fn failure(volume: &str) -> impl Fn(anyhow::Error) -> Status {
+    move |error| match error.downcast_ref::<Unsuitable>() {
+        Some(reason) => Status::failed_precondition(format!("cannot mount volume {volume}: {reason}")),
+        None => Status::internal(format!("volume {volume}: {error:#}")),
+    }
+}
