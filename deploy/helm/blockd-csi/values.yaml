@@ -1,0 +1,128 @@
+# The guide is docs/guides/kubernetes.md in blockd's repository.
+
+image:
+  # `cargo xtask image` gives the image this name. Change it if you push the image to a registry.
+  repository: localhost/blockd-csi
+  # Empty means the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+
+# For example [{name: my-registry}].
+imagePullSecrets: []
+
+credential:
+  # A Secret in the release's namespace with the four files that `blockctl user create --role provisioner` writes.
+  existingSecret: blockd-credential
+
+# The driver's log filter, such as "debug".
+logLevel: info
+
+storageClasses:
+  - name: blockd
+    # Whether claims without a storageClassName get this class.
+    default: false
+    # ext4 or xfs.
+    fsType: ext4
+    reclaimPolicy: Delete
+    # WaitForFirstConsumer lets the driver place a replica on the pod's node.
+    volumeBindingMode: WaitForFirstConsumer
+    allowVolumeExpansion: true
+    mountOptions: []
+    # copies, minInSync, writeThrough, locality and mkfsOptions.
+    parameters: {}
+
+snapshots:
+  # true, false, or "auto" to enable snapshots if the cluster has the VolumeSnapshot CRDs.
+  enabled: auto
+  classes:
+    - name: blockd
+      default: false
+      deletionPolicy: Delete
+
+groupSnapshots:
+  # true, false, or "auto" to enable group snapshots if the cluster serves groupsnapshot.storage.k8s.io/v1beta2.
+  enabled: auto
+  classes:
+    - name: blockd
+      default: false
+      deletionPolicy: Delete
+
+# Publish the free capacity, so that the scheduler holds back pods whose new volumes would not fit. It is off because
+# volumes are thin, and may be larger than the free capacity.
+storageCapacity: false
+
+controller:
+  replicaCount: 2
+  # Use the host's network if pods cannot reach the metads from the pod network.
+  hostNetwork: false
+  # The port for /metrics and /healthz.
+  httpPort: 9808
+  priorityClassName: system-cluster-critical
+  podAnnotations: {}
+  podLabels: {}
+  nodeSelector:
+    kubernetes.io/os: linux
+  tolerations: []
+  # Empty means that the replicas prefer different nodes.
+  affinity: {}
+  resources:
+    requests: {cpu: 10m, memory: 32Mi}
+
+node:
+  # The kubelet's --root-dir. RKE2 and K3s use this default.
+  kubeletDir: /var/lib/kubelet
+  # The socket of blockd-mapd.socket on the host.
+  mappingSocket: /run/blockd-map/service.sock
+  # The number of volumes that the scheduler allows on one node. 0 means no limit.
+  maxVolumes: 0
+  hostNetwork: false
+  httpPort: 9809
+  priorityClassName: system-node-critical
+  podAnnotations: {}
+  podLabels: {}
+  # Narrow this if only some hosts have the blockd package.
+  nodeSelector:
+    kubernetes.io/os: linux
+  # The plugin must run wherever a pod has a volume, and must stay to unmount it.
+  tolerations:
+    - operator: Exists
+  affinity: {}
+  resources:
+    requests: {cpu: 10m, memory: 32Mi}
+
+# The standard CSI sidecars.
+sidecars:
+  pullPolicy: IfNotPresent
+  # klog's verbosity. 5 logs every call to the driver.
+  verbosity: 2
+  resources:
+    requests: {cpu: 10m, memory: 32Mi}
+  provisioner:
+    image: registry.k8s.io/sig-storage/csi-provisioner:v6.1.0
+    extraArgs: []
+  attacher:
+    image: registry.k8s.io/sig-storage/csi-attacher:v4.10.0
+    extraArgs: []
+  resizer:
+    image: registry.k8s.io/sig-storage/csi-resizer:v2.0.0
+    extraArgs: []
+  snapshotter:
+    image: registry.k8s.io/sig-storage/csi-snapshotter:v8.4.0
+    extraArgs: []
+  registrar:
+    image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.15.0
+    extraArgs: []
+
+rbac:
+  # With false, bind the controller's service account to roles of your own.
+  create: true
+
+metrics:
+  # A headless Service for the metrics of all of the driver's pods.
+  service:
+    enabled: true
+  # Needs the Prometheus Operator. It implies the Service.
+  serviceMonitor:
+    enabled: false
+    interval: 30s
+    labels: {}
