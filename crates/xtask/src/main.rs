@@ -8,6 +8,7 @@ mod demo;
 mod fuzz;
 mod guests;
 mod hosts;
+mod image;
 mod package;
 mod verify;
 
@@ -45,6 +46,10 @@ enum Task {
     ///
     /// Build them on Debian 12, because programs that are built on Debian 13 may need its newer C library.
     Package(package::Options),
+    /// Build the container image of the CSI driver as an archive, and print its path
+    ///
+    /// It needs mmdebstrap but no container engine. Build it on Debian 12, whose C library the image has.
+    Image(image::Options),
     /// Test the package and the Ansible collection on booted Debian hosts (needs root)
     ///
     /// The hosts are systemd-nspawn containers on a private network. The command installs the programs that it
@@ -101,6 +106,7 @@ fn run(task: Task) -> Result<()> {
         Task::Demo => demo::run(),
         Task::Dist => binaries::build_dist().map(|dir| println!("{}", dir.display())),
         Task::Package(options) => package::run(&options),
+        Task::Image(options) => image::run(&options),
         Task::Hosts(options) => hosts::run(options),
         Task::Guests(options) => guests::run(options),
         Task::Fixtures => record_fixtures(),

@@ -114,8 +114,10 @@ fn programs(options: &Options) -> Result<PathBuf> {
     // The next version stays out of target/dist, from which people install.
     let (profile, dir) = if options.dev { ("dev", "debug") } else { ("release", "release") };
     let features = if options.next_version { NEXT_VERSION_FEATURES } else { "" };
-    cargo(&format!("build --quiet --bins --profile {profile} -p blockd -p metad -p blockctl -p mapper {features}"))
-        .run_attached()?;
+    cargo(&format!(
+        "build --quiet --bins --profile {profile} -p blockd -p metad -p blockctl -p mapper {features}"
+    ))
+    .run_attached()?;
     Ok(binaries::target_dir().join(dir))
 }
 
@@ -180,9 +182,7 @@ impl Tree {
         let (name, changelog) = changelog(version, time)?;
         let news = fs::read_to_string("CHANGELOG.md")?;
         let licenses = third_party_licenses("-p blockd -p metad -p blockctl -p mapper")?;
-        for (name, text) in
-            [(name, changelog), ("NEWS", news), ("third-party-licenses", licenses)]
-        {
+        for (name, text) in [(name, changelog), ("NEWS", news), ("third-party-licenses", licenses)] {
             let path = format!("usr/share/doc/blockd/{name}");
             self.write(&path, text, 0o644)?;
             self.shell(&format!("gzip -9n {path}")).run()?;
