@@ -29,7 +29,13 @@ struct Verdict {
 /// Runs all steps, even after one has failed, and prints a summary.
 pub fn run() -> Result<()> {
     prerequisites::install_if_root(
-        &[prerequisites::CLIENTS, prerequisites::FAULT_INJECTION, prerequisites::PERL].concat(),
+        &[
+            prerequisites::CLIENTS,
+            prerequisites::FAULT_INJECTION,
+            prerequisites::FILE_SYSTEMS,
+            prerequisites::PERL,
+        ]
+        .concat(),
     );
     let skip_log = tempfile::NamedTempFile::new()?;
     let start = Instant::now();

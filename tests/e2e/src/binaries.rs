@@ -29,7 +29,8 @@ pub fn cargo(args: &str) -> Command {
 pub fn dev() -> Result<PathBuf> {
     prebuilt_or(|| {
         build_like_tests(
-            "--bin blockd --bin metad --bin blockctl --bin blockd-map --bin forgetful --bin jepsen-like",
+            "--bin blockd --bin metad --bin blockctl --bin blockd-map --bin blockd-csi \
+             --bin forgetful --bin jepsen-like",
         )
     })
 }

@@ -19,6 +19,8 @@ pub const CLIENTS: &[&str] = &["qemu-img", "qemu-io", "qemu-storage-daemon", "nb
 pub const PERL: &[&str] = &["prove"];
 /// The programs that `jepsen-like` needs for its networks and its file system workload, and the packet capture.
 pub const FAULT_INJECTION: &[&str] = &["ip", "tc", "nft", "mke2fs", "tcpdump"];
+/// The programs with which the CSI driver formats volumes.
+pub const FILE_SYSTEMS: &[&str] = &["mke2fs", "mkfs.xfs"];
 
 /// Returns the Debian 12 package that provides a program.
 fn package_of(program: &str) -> &str {
@@ -31,6 +33,8 @@ fn package_of(program: &str) -> &str {
         "prove" => "perl",
         "nft" => "nftables",
         "mke2fs" | "e2fsck" => "e2fsprogs",
+        "mkfs.xfs" => "xfsprogs",
+        "pgbench" => "postgresql",
         "dpkg-shlibdeps" => "dpkg-dev",
         "xz" => "xz-utils",
         "strip" => "binutils",

@@ -1,0 +1,8 @@
+//! Drives `blockd-csi` over its sockets, against a development cluster, with mapping services and real mounts.
+
+mod failures;
+mod harness;
+mod lifecycle;
+mod long;
+mod objects;
+mod requests;
