@@ -232,6 +232,8 @@ impl Attachments {
     /// Remote attachments are skipped: metad decides whether a new export may join one.
     pub(super) fn find_or_create(&mut self, cx: &mut Context, name: String) -> AttachmentId {
         let has_name = |attachment: &Attachment| match (&attachment.phase, &attachment.volume) {
+            // Only a client with the same ticket may share the session of a published volume.
+            (Phase::Session(_), VolumeRef::Name(requested)) if requested.contains(':') => *requested == name,
             (Phase::Session(local), _) => local.name == name,
             (Phase::Remote(_), _) | (_, VolumeRef::Branch(_)) => false,
             (_, VolumeRef::Name(requested)) => *requested == name,

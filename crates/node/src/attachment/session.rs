@@ -324,6 +324,11 @@ impl Attachments {
         let Some(Attachment { volume: VolumeRef::Name(current), exports, .. }) = self.all.get_mut(&id) else {
             return;
         };
+        // A published volume is opened as `NAME:TICKET`, and keeps its ticket when it is renamed.
+        let name = match current.split_once(':') {
+            Some((_, ticket)) => format!("{name}:{ticket}"),
+            None => name,
+        };
         if *current == name {
             return;
         }

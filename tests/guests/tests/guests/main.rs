@@ -7,4 +7,5 @@
 
 mod disks;
 mod kernel_devices;
+mod remote_mapping;
 mod workload;

@@ -4,6 +4,7 @@ mod clones;
 mod copies;
 mod images;
 mod mapping;
+mod mapping_service;
 mod migration;
 mod names_and_sizes;
 mod policies;
