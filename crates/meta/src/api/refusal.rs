@@ -302,6 +302,7 @@ impl AdminRefusal {
     }
 
     /// Returns the exit code for `blockctl`, one of the constants in [`exit`].
+    #[expect(clippy::too_many_lines, reason = "the table has one line for each variant")]
     pub fn exit_code(&self) -> u8 {
         match self {
             AdminRefusal::UnknownSetting { .. }

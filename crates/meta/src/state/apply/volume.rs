@@ -234,6 +234,9 @@ impl MetaState {
             let (name, node_name) = (volume.name.clone(), self.node_name(node));
             return Err(AdminRefusal::Attached { name, node, node_name, epoch: row.epoch });
         }
+        if force.is_none() {
+            self.check_unpublished(id)?;
+        }
         self.check_snapshots_allow_delete(at, id, with_snapshots, allow_clones)?;
         Ok(volume.branch)
     }
@@ -259,6 +262,8 @@ impl MetaState {
                 epoch: row.epoch,
             });
         }
+        // An orchestrator knows the volume by its name.
+        self.check_unpublished(id)?;
         // Drives without replica records would not store the new label.
         if row.phase == Phase::Creating {
             return Err(AdminRefusal::NotReady { name });

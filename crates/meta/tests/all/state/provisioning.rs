@@ -47,7 +47,7 @@ fn open(world: &mut World, name: &str, node: u32) -> Result<Epoch, MetaRefusal> 
 
 /// Returns a cluster whose volume is published to host `a`, which has claimed it as device 7 with ticket 1.
 fn claimed() -> (World, VolumeId, BranchId) {
-    let (mut world, volume, branch) = World::with_volume(3, MIB);
+    let (mut world, volume, branch) = World::with_volume(3, 40 * MIB);
     assert_eq!(provision(&mut world, volume, publish("a", false)), Ok(()));
     assert_eq!(provision(&mut world, volume, claim("a", 7, 1, false)), Ok(()));
     (world, volume, branch)
@@ -78,6 +78,20 @@ fn one_host_writes_or_several_read() {
         assert_eq!(provision(&mut world, volume, action.clone()), expected, "{action:?}");
     }
     assert_eq!(world.state.publication(volume), None);
+    world.compare();
+}
+
+#[test]
+fn published_volume_is_renamed_or_deleted_only_by_force() {
+    let (mut world, volume, _) = World::with_volume(3, MIB);
+    assert_eq!(provision(&mut world, volume, publish("a", true)), Ok(()));
+    for op in
+        [Op::VolumeRename { volume, from: "v".into(), to: "w".into() }, trash_op(volume), delete_op(volume)]
+    {
+        assert_eq!(world.refusal_code(op), PUBLISHED);
+    }
+    let forced = Op::VolumeDelete { volume, force: Some("test".into()), with_snapshots: true };
+    assert!(world.admin(forced).is_ok());
     world.compare();
 }
 
