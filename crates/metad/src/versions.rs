@@ -6,12 +6,15 @@ use meta::AdminRequest;
 use meta::view::{DaemonView, VersionsView};
 use proto::compat::{Build, SUPPORTED};
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The interval between surveys while the level could rise.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Otherwise surveys only serve the health check, and this many intervals pass between them.
 const IDLE_INTERVALS: u32 = 60;
+/// A new cluster has no level until the first survey, and refuses newer features meanwhile. For its first second, a
+/// metad therefore checks this often whether it has become the leader.
+const STARTUP_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the program that a metad has reported.
 pub fn build_of(info: &v1::MetadInfo) -> Build {
@@ -37,6 +40,10 @@ pub async fn run(members: Members) {
     let could_rise = |state: &meta::MetaState| {
         state.header().level.is_none_or(|level| level < SUPPORTED.max && !state.settings().hold_level)
     };
+    let started = Instant::now();
+    while members.leadership.check().is_err() && started.elapsed() < INTERVAL {
+        tokio::time::sleep(STARTUP_INTERVAL).await;
+    }
     let mut idle = 0_u32;
     while let Ok(could_rise) = driver.read(could_rise).await {
         if members.leadership.check().is_ok() && (could_rise || idle == 0) {

@@ -7,7 +7,7 @@
 //! A released [`Op`] variant never changes its encoding or its effect. New variants go at the end of the enum, and
 //! get their level in [`Op::level`]. See `docs/internals/compatibility.md`.
 
-use crate::state::access::{AccessOp, Role};
+use crate::state::access::{AccessEvent, AccessOp, Role, User};
 use crate::state::model::{Class, ClassChange, DownCause, Fill, PolicyId, Quota};
 use crate::state::settings::Setting;
 use proto::compat::{Build, FeatureLevel, SUPPORTED};
@@ -449,9 +449,10 @@ impl Op {
             #[cfg(any(test, feature = "next-version"))]
             Op::NextVersion => FeatureLevel::NEXT_VERSION,
             Op::Provision { .. } => FeatureLevel::PROVISIONING,
-            Op::Access(AccessOp::UserCreate { user, .. }) if user.role == Role::Provisioner => {
-                FeatureLevel::PROVISIONING
-            }
+            Op::Access(
+                AccessOp::UserCreate { user: User { role: Role::Provisioner, .. }, .. }
+                | AccessOp::Log(AccessEvent::UserCreated { role: Role::Provisioner, .. }),
+            ) => FeatureLevel::PROVISIONING,
             _ => FeatureLevel::FIRST,
         }
     }

@@ -2,7 +2,7 @@
 
 use fixtures::{Format, samples};
 use meta::{AdminRefusal, AdminResponse, Command, Response, event, model};
-use proto::compat::{self, SUPPORTED};
+use proto::compat::{self, FeatureLevel, SUPPORTED};
 use proto::{BranchId, ClusterId, Generation, JobId, NodeId, VolumeId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -38,10 +38,12 @@ fn released_rows_are_unchanged() {
     check_row::<model::Snapshot>("row-snapshot");
     check_row::<model::Job>("row-job");
     check_row::<meta::access::Access>("row-access");
-    check_row::<meta::provisioning::Usage>("row-usage");
     check_row::<event::EventRecord>("row-event");
     check_row::<meta::Recovery>("row-recovery");
     check_row::<proto::inventory::BranchInventory>("row-found");
+    if fixtures::is_released(FeatureLevel::PROVISIONING.0) {
+        check_row::<meta::provisioning::Usage>("row-usage");
+    }
 }
 
 /// The response cache stores the results of commands. The views that reads return are never stored, and may change.
