@@ -41,6 +41,8 @@ pub enum Error {
     NotCreated(Problem),
     #[error("its device is {phase}: {reason}")]
     Broken { phase: Phase, reason: String },
+    #[error("it is mapped already, but {0}")]
+    OtherOptions(&'static str),
     #[error("{device} is {user}")]
     InUse { device: PathBuf, user: String },
     #[error("cannot flush {device}: {reason}")]
@@ -127,7 +129,8 @@ impl Mapping {
     /// Creates the device, or returns the one that exists. A mapper that has died is started again.
     ///
     /// # Errors
-    /// Fails if the volume cannot be opened, no method works, or the existing device is fenced or has failed.
+    /// Fails if the volume cannot be opened or no method works. Also fails if the existing device is fenced, has
+    /// failed, belongs to another volume or lacks a requested option.
     pub fn map(&self, options: Options, persistent: bool) -> Result<Status> {
         if persistent && !launch::uses_systemd(&self.0) {
             return Err(Error::Persistence("this blockd is not the packaged one under systemd".into()));
@@ -135,9 +138,11 @@ impl Mapping {
         let deadline = Instant::now() + MAP_TIMEOUT;
         let lock = self.io(self.0.lock(deadline))?;
         let _lock = lock.ok_or_else(|| self.unfinished("another command is working on the mapping"))?;
-        let is_new = self.active_record()?.is_none() || self.0.unmap_requested();
-        if is_new {
-            self.replace_record(options, deadline)?;
+        let existing = self.active_record()?.filter(|_| !self.0.unmap_requested());
+        let is_new = existing.is_none();
+        match existing {
+            Some(record) => check_reusable(&record, &options)?,
+            None => self.replace_record(options, deadline)?,
         }
         let record = self.wait_until_mapped(deadline).inspect_err(|error| match error {
             Error::NotCreated(_) => self.clean_up(FORCE_GRACE),
@@ -146,7 +151,9 @@ impl Mapping {
             _ => {}
         })?;
         if persistent {
-            launch::persist(&self.0, &record.options).map_err(persistence_error)?;
+            // At boot, the name is looked up again.
+            let options = Options { target: None, ..record.options.clone() };
+            launch::persist(&self.0, &options).map_err(persistence_error)?;
         }
         Ok(Status { name: self.0.name.clone(), persistent: self.is_persistent(), record })
     }
@@ -285,6 +292,28 @@ impl Mapping {
         }
         Ok(())
     }
+}
+
+/// Checks that an existing device is what a caller with these options expects.
+fn check_reusable(record: &Record, wanted: &Options) -> Result<()> {
+    if let (Some(old), Some(new)) = (&record.options.target, &wanted.target)
+        && old != new
+    {
+        let reason = "it shows an earlier volume or snapshot of that name".into();
+        return Err(Error::Broken { phase: Phase::Failed, reason });
+    }
+    // The mapping service compares its own requests.
+    if wanted.published.is_some() {
+        return Ok(());
+    }
+    let method = record.device.map(|device| device.method);
+    let differences = [
+        (wanted.read_only && !record.read_only, "writable"),
+        (!wanted.read_only && record.options.read_only, "read-only"),
+        (wanted.no_scan && !record.options.no_scan, "without --no-scan"),
+        (wanted.method.zip(method).is_some_and(|(wanted, used)| wanted != used), "with another method"),
+    ];
+    differences.iter().find(|(differs, _)| *differs).map_or(Ok(()), |(_, how)| Err(Error::OtherOptions(how)))
 }
 
 fn persistence_error(error: anyhow::Error) -> Error {

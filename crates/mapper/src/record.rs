@@ -43,6 +43,10 @@ pub struct Options {
     /// Set if the mapping service has made the mapping.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub published: Option<Published>,
+    /// The id of the volume or snapshot that had the mapping's name when it was mapped, if that is known. A device
+    /// stays with its volume even if the name passes to another.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
 }
 
 impl Options {

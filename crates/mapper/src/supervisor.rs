@@ -177,7 +177,7 @@ impl Supervisor {
         let interval = if connected.is_ok() { CHECK_INTERVAL } else { RECONNECT_INTERVAL };
         let (phase, problem) = match connected {
             _ if volume.fenced => {
-                (Phase::Fenced, Some(anyhow!("another guest has used the volume meanwhile")))
+                (Phase::Fenced, Some(anyhow!("the volume was used elsewhere, rolled back or deleted")))
             }
             Err(error) => (Phase::Reconnecting, Some(error)),
             Ok(()) if volume.size > context.record.size => {

@@ -96,8 +96,16 @@ fn flush_in_child(device: Device, mapper: &Path, timeout: Duration) -> Result<()
         Some(code) if code == i32::from(EXIT_CLAIMED) => Err(Obstacle::InUse(
             "claimed by the kernel, for example as a mount in a container or as swap".into(),
         )),
+        _ if is_gone(device) => Ok(()),
         _ => Err(Obstacle::Flush(String::from_utf8_lossy(&output.stderr).trim().into())),
     }
+}
+
+/// Returns whether another program has removed the device, which then has nothing to flush. For example, Proxmox VE
+/// stops a container with `umount -d`, which detaches a loop device.
+fn is_gone(device: Device) -> bool {
+    fs::read_to_string(device.sysfs().join("size"))
+        .map_or_else(|error| error.kind() == std::io::ErrorKind::NotFound, |sectors| sectors.trim() == "0")
 }
 
 /// Implements `blockd-map --flush DEVICE`.

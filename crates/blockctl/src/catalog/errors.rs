@@ -625,8 +625,9 @@ pub const ERRORS: &[Entry] = entries! {
     E2402 "Cannot create the device"
 
     /// A device is fenced if another guest has used its volume meanwhile, and has failed if it was removed or has
-    /// lost its server. Neither recovers, because the data that this host has cached may be out of date. Unmount
-    /// the device, unmap it, and map it again.
+    /// lost its server. Neither recovers, because the data that this host has cached may be out of date. The error
+    /// also occurs if the device's name has passed to another volume or snapshot. Unmount the device, unmap it,
+    /// and map it again.
     E2403 "Device is fenced or has failed"
 
     /// The device or one of its partitions is mounted, is open in a process, or is part of another device, such as a
@@ -648,6 +649,10 @@ pub const ERRORS: &[Entry] = entries! {
     /// A persistent mapping is an enabled instance of the package's `blockd-map@.service`, with its options in
     /// `/etc/blockd/map`. It is not available for a development cluster or without systemd.
     E2408 "Cannot change the persistent mapping"
+
+    /// `volume map` does not change a device that exists, because programs may be using it. `volume map --list`
+    /// shows its method and its mode. Unmap it first.
+    E2409 "Device exists with other options"
 
     /// blockd needs read and write access to the device's `/dev/ublkcN`. Check that its unit has no
     /// `PrivateDevices=` or `DevicePolicy=`, or use another `--method`.
@@ -680,4 +685,17 @@ pub const ERRORS: &[Entry] = entries! {
     /// `volume export` writes to a new file or to redirected standard output. With `--overwrite`, it also replaces
     /// a regular file, or the contents of a block device that is large enough and not in use.
     E2423 "Destination of the image cannot be used"
+
+    /// Kubernetes has attached the volume to a host, and detaches it when its pods there have stopped. If that
+    /// host is dead, give its node the taint `node.kubernetes.io/out-of-service`. If the Kubernetes cluster no
+    /// longer exists, run `blockctl volume unpublish`.
+    E2500 "Volume is published"
+
+    /// A Kubernetes host tried to open a volume that is not attached to it, typically after the host was
+    /// given up and has come back. `blockctl volume show` names the host that has the volume.
+    E2501 "Volume is not published to the host"
+
+    /// The host has mapped the volume again, or the volume was rolled back or has lost unflushed writes. The
+    /// old device may have outdated data in its cache, so it cannot continue. Delete the pod.
+    E2502 "Device has lost its claim on the volume"
 };

@@ -198,7 +198,8 @@ impl Server {
                 let (read_only, remote) = (snapshot.is_some(), !self.has_blockd());
                 let published =
                     Some(Published { host: host.clone(), credential: self.store().0, remote, snapshot });
-                Options { method: None, read_only, no_scan: true, link_dir: self.link_dir.clone(), published }
+                let link_dir = self.link_dir.clone();
+                Options { method: None, read_only, no_scan: true, link_dir, published, target: None }
             }
         };
         let status = mapping.map(options, false)?;

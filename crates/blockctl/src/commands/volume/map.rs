@@ -5,13 +5,16 @@ use crate::commands::runtime;
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
 use crate::output::{Output, exact_size, table, text_if};
-use api::v1::ErrorDetail;
+use api::v1::{self, ErrorDetail};
+use client::control::Rpc;
 use mapper::{Error, Mapping, Method, Options, Problem, Status};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// Replaces `/dev/blockd`, so that tests and several nodes on one host do not share links.
 const LINK_DIR_VARIABLE: &str = "BLOCKD_LINK_DIR";
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum MethodChoice {
@@ -72,7 +75,7 @@ impl Map {
         if let Some(preview) = context.preview(&format!("map {name}")) {
             return Ok(preview);
         }
-        let status = mapping.map(self.options()?, self.persistent).map_err(failed)?;
+        let status = mapping.map(self.options(look_up(context, name))?, self.persistent).map_err(failed)?;
         let text = format!(
             "Mapped {name} at {} ({}, {}, {}{})",
             link(&status).display(),
@@ -84,7 +87,7 @@ impl Map {
         Ok(Output::new("volume.map/1", to_json(&status), text))
     }
 
-    fn options(&self) -> Result<Options> {
+    fn options(&self, target: Option<String>) -> Result<Options> {
         let link_dir = std::env::var_os(LINK_DIR_VARIABLE).unwrap_or(mapper::DEFAULT_LINK_DIR.into());
         Ok(Options {
             method: match self.method {
@@ -96,10 +99,26 @@ impl Map {
             read_only: self.read_only,
             no_scan: self.no_scan,
             published: None,
+            target,
             link_dir: std::path::absolute(link_dir)
                 .map_err(|error| CliError::io(LINK_DIR_VARIABLE, &error))?,
         })
     }
+}
+
+/// Returns the id of the volume or snapshot that has this name now. Mapping must also work on a host without access
+/// to the admin API, so a failure only means that the id is unknown.
+fn look_up(context: &Context, name: &str) -> Option<String> {
+    let control = context.control().ok()?.with_timeout(LOOKUP_TIMEOUT);
+    runtime().ok()?.block_on(async {
+        let Some((volume, snapshot)) = name.split_once('@') else {
+            let request = v1::ShowVolumeRequest { name: name.into(), ..Default::default() };
+            return Some(control.call(request, Rpc::show_volume).await.ok()?.volume?.id.to_string());
+        };
+        let name = Some(v1::SnapshotName { volume: volume.into(), snapshot: snapshot.into() });
+        let found = control.call(v1::ShowSnapshotRequest { name }, Rpc::show_snapshot).await.ok()?;
+        Some(hex::encode(found.id))
+    })
 }
 
 fn link(status: &Status) -> PathBuf {
@@ -205,6 +224,9 @@ fn convert(error: Error, verb: &str, name: &str) -> CliError {
         }
         Error::Broken { .. } => new(2403, exit::STATE)
             .fix(format!("stop the device's users, run `blockctl volume unmap {name}`, and map it again")),
+        Error::OtherOptions(_) => {
+            new(2409, exit::CONFLICT).fix(format!("run `blockctl volume unmap {name}`, and map it again"))
+        }
         Error::InUse { .. } => {
             new(2404, exit::STATE).fix("release the device first; with --force, its users get I/O errors")
         }

@@ -183,6 +183,47 @@ fn device_is_fenced_after_another_node_has_used_its_volume() -> Result<()> {
 }
 
 #[test]
+fn existing_device_is_not_returned_for_other_options_or_another_snapshot() -> Result<()> {
+    if !can_map()? {
+        return Ok(());
+    }
+    let cluster = Host::shared()?.cluster(1).start()?;
+    cluster.create_volume("v", "16MiB")?;
+    let device = Device::map(&cluster, "n1", "v")?;
+    map_command(&cluster, "n1", "v --read-only").outcome()?.error_code("E2409")?;
+    map_command(&cluster, "n1", "v --no-scan").outcome()?.error_code("E2409")?;
+    device.write(1)?;
+    cluster.ctl("snapshot create v@s")?;
+    assert_eq!(Device::map(&cluster, "n1", "v@s")?.read()?, 1);
+
+    cluster.ctl("snapshot rename v@s old")?;
+    device.write(2)?;
+    cluster.ctl("snapshot create v@s")?;
+    map_command(&cluster, "n1", "v@s").outcome()?.error_code("E2403")?;
+    cluster.ctl("volume unmap v@s")?;
+    assert_eq!(Device::map(&cluster, "n1", "v@s")?.read()?, 2);
+    cluster.ctl("volume unmap v@s")?;
+    cluster.ctl("volume unmap v")?;
+    cluster.destroy()
+}
+
+#[test]
+fn device_that_another_program_has_detached_can_be_unmapped() -> Result<()> {
+    if !can_map()? {
+        return Ok(());
+    }
+    let cluster = Host::shared()?.cluster(1).start()?;
+    cluster.create_volume("v", "16MiB")?;
+    let device = Device::map(&cluster, "n1", "v")?;
+    let released = device.release_check()?;
+    cluster.program("losetup").words(&format!("--detach {}", device.link()?)).run()?;
+    wait_until("the device to be released", 60, released)?;
+    cluster.ctl("volume unmap v")?;
+    cluster.wait("v", "detached")?;
+    cluster.destroy()
+}
+
+#[test]
 fn unmapping_needs_neither_blockd_nor_the_mapper() -> Result<()> {
     if !can_map()? {
         return Ok(());
