@@ -119,6 +119,10 @@ impl ExportImage {
             let terminal = self.refusal("it is a terminal").fix("redirect it, or give a file");
             return if io::stdout().is_terminal() { Err(terminal) } else { Ok(Destination::Stdout) };
         }
+        if super::image_formats::has_container_extension(&self.file) {
+            let refusal = self.refusal("the image is raw, but this name suggests another format");
+            return Err(refusal.fix("choose a name that ends in .raw, and convert that file with qemu-img"));
+        }
         let kind = match self.file.metadata() {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 check_creatable(&self.file).map_err(io_error)?;

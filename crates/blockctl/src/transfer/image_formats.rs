@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// An exit status of `qemu-img check`. The others mean leaked space, or that the format has no check.
+const CHECK_FOUND_CORRUPTION: i32 = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum Format {
@@ -98,7 +100,20 @@ impl Image {
                 .cause("importing it would copy that file's contents into the volume")
                 .fix("if you trust the image, add --allow-backing-files; if it is raw, add --source-format raw"));
         }
+        image.check_consistency()?;
         Ok(image)
+    }
+
+    /// QEMU reads the missing part of a truncated image as zeroes, so an import would not notice the damage.
+    fn check_consistency(&self) -> Result<()> {
+        let mut command = Command::new("qemu-img");
+        command.args(["check", "-f", self.format.qemu_driver()]).arg(&self.path);
+        let output = command.stdin(Stdio::null()).output().map_err(|e| self.cannot_run("qemu-img", &e))?;
+        if output.status.code() == Some(CHECK_FOUND_CORRUPTION) {
+            return Err(unreadable(&self.description(), &"it is truncated or corrupt")
+                .fix("copy the image again, or repair a copy with `qemu-img check -r all`"));
+        }
+        Ok(())
     }
 
     /// Starts a server for the image and connects to it.
@@ -146,6 +161,13 @@ impl Image {
         unreadable(&self.description(), &messages.trim().replace('\n', "; "))
             .fix("stop any guest that uses the image, and check the image and --source-format")
     }
+}
+
+/// Returns whether the file's extension promises something other than a raw image.
+pub fn has_container_extension(path: &Path) -> bool {
+    const EXTENSIONS: [&str; 12] =
+        ["qcow2", "qed", "vdi", "vhd", "vhdx", "vmdk", "ova", "gz", "bz2", "xz", "zst", "zip"];
+    path.extension().is_some_and(|found| EXTENSIONS.iter().any(|known| found.eq_ignore_ascii_case(known)))
 }
 
 /// Returns a file other than the image itself that the output of `qemu-img info` mentions.

@@ -153,6 +153,12 @@ impl ImportImage {
                 format,
             ));
         }
+        if self.source_format.is_none() && super::image_formats::has_container_extension(&self.source) {
+            return Err(CliError::usage(
+                format!("{name} has no known image format, but its name suggests that it is not a raw image"),
+                "unpack it first, or give its format with --source-format",
+            ));
+        }
         let size = file.seek(SeekFrom::End(0)).map_err(io_error)?;
         Ok(Located::Raw(Source { name, size, reader: Reader::Seekable(file) }))
     }

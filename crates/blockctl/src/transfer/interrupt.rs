@@ -1,4 +1,4 @@
-//! Handling of Ctrl-C and SIGTERM during an import, or the export of an image.
+//! Handling of Ctrl-C, SIGTERM and SIGHUP during an import, or the export of an image.
 //!
 //! Before the command changes the cluster, a signal ends the process at once. Afterwards, it only sets a flag.
 //! The command polls that flag with [`check`] and fails in the normal way, which lets it clean up.
@@ -19,11 +19,13 @@ pub fn install() -> Result<()> {
         signal(kind).map_err(|error| CliError::io("signal handling", &error))
     };
     let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    let mut hangup = (!ignores_hangup()).then(|| listen(SignalKind::hangup())).transpose()?;
     std::thread::spawn(move || {
         runtime.block_on(async {
             tokio::select! {
                 _ = terminate.recv() => {}
                 _ = interrupt.recv() => {}
+                Some(()) = async { hangup.as_mut()?.recv().await } => {}
             }
         });
         if !DEFERRING.load(Ordering::SeqCst) {
@@ -34,6 +36,13 @@ pub fn install() -> Result<()> {
         SIGNALLED.store(true, Ordering::SeqCst);
     });
     Ok(())
+}
+
+/// Returns whether this process ignores SIGHUP, as it does under `nohup`. SIGHUP is the lowest bit of the mask.
+fn ignores_hangup() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & 1 != 0)
 }
 
 /// From now on, a signal makes [`check`] fail instead of ending the process.

@@ -63,6 +63,12 @@ fn failed_imports_leave_nothing(cluster: &Cluster) -> Result<()> {
     let before = cluster.volumes()?;
     cluster.refused("volume import disk.img small --size 1MiB", "E2422")?;
     cluster.refused("volume import disk.img wrong --source-format qcow2", "E2420")?;
+    let qcow2 = std::fs::read(cluster.path("base"))?;
+    std::fs::write(cluster.path("truncated"), &qcow2[..qcow2.len() / 2])?;
+    cluster.refused("volume import truncated wrong", "E2420")?;
+    std::fs::write(cluster.path("disk.xz"), [1; 4096])?;
+    cluster.command("volume import disk.xz wrong").outcome()?.exit_code(2)?.mentions(&["unpack"])?;
+    cluster.refused("volume export raw disk.qcow2", "E2423")?;
     cluster.command("volume import base raw").outcome()?.mentions(&["exists"])?;
     for size in [IMAGE_BYTES - 1, IMAGE_BYTES + 1] {
         let mut piped = cluster.command(&format!("volume import - wrong --size {size}"));
