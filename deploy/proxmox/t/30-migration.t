@@ -69,6 +69,9 @@ subtest 'only the node of a running VM can activate its disk' => sub {
     activate($disk);
     ok(io(path($disk), 'read 0 4k'), 'for a backup or a clone');
     deactivate($disk);
+    configure_guest(1, 304, "scsi0: $STORE:$disk\n");
+    like(error_of { activate($disk) }, qr/guests 303 and 304/, 'but not for a second guest');
+    configure_guest(1, 304, "\n");
 
     on_node(2);
     like(error_of { activate($disk) }, qr/$disk: it is attached on node n1; fix: stop guest 303/);

@@ -187,6 +187,11 @@ sub options(@) {
 }
 
 sub on_add_hook($class, $storeid, $scfg, @) {
+    # A storage without a prefix would take these volumes for disks of the guest with that number.
+    die "blockd: the prefix of storage '$storeid' looks like the name of a disk;"
+        . " fix: choose a --blockd-prefix that does not start with vm- or base-\n"
+        if prefix($scfg) =~ /^(?:vm|base)-/;
+
     # Each storage would list the other's disks as unreferenced, and offer to delete them.
     my $storages = PVE::Storage::config()->{ids};
     for my $id (grep { $_ ne $storeid && $storages->{$_}->{type} eq 'blockd' } keys %$storages) {

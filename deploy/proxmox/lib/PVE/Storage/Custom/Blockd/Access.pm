@@ -7,6 +7,8 @@ use v5.36;
 
 use Time::HiRes qw(sleep);
 
+use PVE::INotify;
+
 use PVE::Storage::Custom::Blockd::Blockctl qw(blockctl local_node now);
 use PVE::Storage::Custom::Blockd::Device;
 use PVE::Storage::Custom::Blockd::Guests;
@@ -84,13 +86,24 @@ my sub take_over($volid, $volume, $holder, $permit, $node) {
     return;
 }
 
+# blockd lets the clients of one node share a volume, which backups and clones need. Proxmox VE does
+# not say for which guest it activates a volume, so none may if a second guest could be starting.
+my sub check_single_user($volid, $volume) {
+    my @ids = map { $_->{id} } users($volid, PVE::INotify::nodename());
+    die "blockd: cannot activate volume $volume: it is in use, and is a disk of the guests "
+        . join(' and ', sort @ids)
+        . "; fix: detach it from all but one of them\n"
+        if @ids > 1;
+    return;
+}
+
 # Prepares for a client on this node to open the volume, or dies if none may. $volid is the name by
 # which guest configurations refer to the volume.
 sub acquire($volid, $volume) {
     my ($shown, $holder) = inspect($volume);
     my $incoming = incoming_vm($volid);
     my $node = $holder && !$incoming ? local_node() : undef;
-    return if $node && $holder->{node} eq $node->{name};
+    return check_single_user($volid, $volume) if $node && $holder->{node} eq $node->{name};
 
     # A device from an earlier stay of the guest is fenced, and its cache is outdated.
     PVE::Storage::Custom::Blockd::Device::remove_if_unused($volume);
