@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | a complete file system | remove any markers, and mount |
 //! | a marker, and no complete file system | format |
-//! | no signature, and zeroes at the start, at the end and in the markers' places | write the markers, and format |
+//! | no signature, and zeroes at the start, at the end and in samples of the rest | write the markers, and format |
 //! | anything else | refuse |
 //!
 //! mkfs.ext4 writes its superblock last, and mkfs.xfs clears a flag in its superblock last. If mkfs overwrites all
@@ -24,9 +24,15 @@ use std::path::Path;
 use std::process::Command;
 
 const BLOCK: usize = 4096;
-/// The length of the regions at both ends of a device that must be zero. Partition tables, RAID superblocks and
-/// encryption headers lie within them.
-const EDGE: u64 = 1 << 20;
+/// The length of the region at the start of a device that must be zero. It includes the first backup of an ext4
+/// superblock, at 128 MiB. Reading all of a large device would delay a pod by minutes.
+const HEAD: u64 = 256 << 20;
+/// The length of the region at the end that must be zero. Partition tables and RAID superblocks lie within it.
+const EDGE: u64 = PIECE as u64;
+/// The rest is sampled at this many equal distances. The allocation groups of XFS usually start at some of them.
+const SAMPLES: u64 = 256;
+/// The largest read, in bytes.
+const PIECE: usize = 1 << 20;
 /// The offset of `sb_inprogress` in the superblock of XFS.
 const XFS_IN_PROGRESS: usize = 126;
 
@@ -163,13 +169,15 @@ impl<'a> LockedDevice<'a> {
     }
 
     fn is_blank(&self) -> Result<bool> {
-        let edge = EDGE.min(self.size);
-        let edges =
-            [0, self.size - edge].map(|offset| (offset, usize::try_from(edge).expect("at most 1 MiB")));
+        let pieces = (0..HEAD.min(self.size)).step_by(PIECE).chain([self.size.saturating_sub(EDGE)]);
+        let samples = (1..SAMPLES).map(|index| self.size / SAMPLES * index / BLOCK as u64 * BLOCK as u64);
+        let samples = samples.filter(|offset| *offset >= HEAD).chain(self.marker_offsets());
+        let zeroes = vec![0; PIECE];
         for (offset, length) in
-            edges.into_iter().chain(self.marker_offsets().into_iter().map(|offset| (offset, BLOCK)))
+            pieces.map(|offset| (offset, PIECE)).chain(samples.map(|offset| (offset, BLOCK)))
         {
-            if self.read(offset, length)?.iter().any(|byte| *byte != 0) {
+            let length = usize::try_from(self.size - offset).map_or(length, |rest| rest.min(length));
+            if self.read(offset, length)? != zeroes[..length] {
                 return Ok(false);
             }
         }
