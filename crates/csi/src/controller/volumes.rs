@@ -238,7 +238,12 @@ pub async fn capacity(cluster: Cluster, request: v1::GetCapacityRequest) -> Resu
     let parameters = Parameters::parse(&request.parameters)?;
     let nodes = cluster.nodes().await?;
     let free = nodes.iter().map(|node| node.available).collect();
-    let mut available = usable_bytes(free, parameters.effective_copies(&nodes));
+    // A volume can be created while one of its nodes is down, so a reboot must not hold back new pods.
+    let copies = parameters.effective_copies(&nodes);
+    let with_drives = |up| nodes.iter().filter(|node| node.capacity > 0 && node.up == up).count();
+    let lacks_one = with_drives(false) > 0 && with_drives(true) + 1 == copies as usize;
+    let is_enough = copies > parameters.min_in_sync.unwrap_or(2);
+    let mut available = usable_bytes(free, copies - u32::from(lacks_one && is_enough));
     if let Some(topology) = request.accessible_topology.filter(|_| parameters.locality_required) {
         let home = nodes.iter().find(|node| Some(node.name.as_str()) == names::storage_node(&topology));
         available = available.min(home.map_or(0, |node| node.available));
