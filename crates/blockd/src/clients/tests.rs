@@ -21,7 +21,7 @@ fn remote() -> Key {
 }
 
 fn this_process() -> Key {
-    key(ClientId::of_unix_peer(&UnixStream::pair().unwrap().0.into(), &hex::encode(BOOT)).unwrap())
+    key(ClientId::of_unix_peer(&UnixStream::pair().unwrap().0, &hex::encode(BOOT)).unwrap())
 }
 
 fn save(clients: &mut Clients) -> String {
