@@ -12,20 +12,21 @@ use crate::record::{Device, Method};
 use anyhow::{Context as _, Result, bail};
 use client::nbd_client::{self, Client, Settings};
 use fuser::{
-    Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, LockOwner,
-    MountOption, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyWrite, Request,
-    Session, WriteFlags,
+    BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
+    LockOwner, MountOption, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyWrite,
+    Request, Session, TimeOrNow, WriteFlags,
 };
 use nbd::client::{Command as NbdCommand, Outcome};
 use std::ffi::{CString, OsStr};
 use std::fs::{self, File};
+use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const FILE: INodeNo = INodeNo(2);
 /// The kernel must not cache attributes, because the size changes.
@@ -117,8 +118,14 @@ impl Driver for FuseLoop {
 
     fn resize(&mut self, _: &Context, device: Device, size: u64) -> Result<()> {
         self.size.store(size, Ordering::Relaxed);
-        // The loop driver takes the size that the kernel has cached, which this refreshes.
-        rustix::fs::fstat(self.file.as_ref().context("the FUSE file is gone")?)?;
+        // Reads beyond the size that the kernel has cached fail. A `stat` does not update that size if a write
+        // completes meanwhile, but a truncation does.
+        let file = self.file.as_ref().context("the FUSE file is gone")?;
+        let path = CString::new(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+        // SAFETY: the call only reads the terminated string, which outlives it.
+        if unsafe { libc::truncate(path.as_ptr(), size.try_into()?) } != 0 {
+            return Err(std::io::Error::last_os_error()).context("cannot resize the FUSE file");
+        }
         program::run(Command::new("losetup").arg("--set-capacity").arg(device.path())).map(drop)
     }
 
@@ -196,6 +203,29 @@ impl Filesystem for Disk {
     }
 
     fn getattr(&self, _: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        reply.attr(&TTL, &self.attributes(inode));
+    }
+
+    /// Only [`FuseLoop::resize`] calls this, after it has stored the new size.
+    fn setattr(
+        &self,
+        _: &Request,
+        inode: INodeNo,
+        _: Option<u32>,
+        _: Option<u32>,
+        _: Option<u32>,
+        _: Option<u64>,
+        _: Option<TimeOrNow>,
+        _: Option<TimeOrNow>,
+        _: Option<SystemTime>,
+        _: Option<FileHandle>,
+        _: Option<SystemTime>,
+        _: Option<SystemTime>,
+        _: Option<SystemTime>,
+        _: Option<BsdFileFlags>,
+        _: bool,
+        reply: ReplyAttr,
+    ) {
         reply.attr(&TTL, &self.attributes(inode));
     }
 

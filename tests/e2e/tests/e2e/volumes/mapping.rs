@@ -134,6 +134,7 @@ fn file_system_survives_a_crash_of_blockd_and_grows() -> Result<()> {
     cluster.ctl("volume resize v --size 48MiB")?;
     assert_eq!(device.sysfs("size")?, ((48 << 20) / 512).to_string());
     device.wait_for_writes()?;
+    File::open(device.link()?)?.read_exact_at(&mut [0; 512], 46 << 20).context("reading the new part")?;
     fio.stop()?;
     cluster.refused("volume unmap v", "E2404")?.mentions(&["mounted on", "/mnt"])?;
     drop(mount);
