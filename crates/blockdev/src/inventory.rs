@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 /// How long the devices may take to be read. A broken device can block a read indefinitely.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Devices that are never listed: removable media, memory, and the volumes of other storage systems.
-const HIDDEN: [&str; 8] = ["fd", "sr", "ram", "zram", "nbd", "rbd", "drbd", "zd"];
+const HIDDEN: [&str; 9] = ["fd", "sr", "ram", "zram", "nbd", "ublkb", "rbd", "drbd", "zd"];
 /// The unit of sizes in sysfs, in bytes.
 const SECTOR: u64 = 512;
 

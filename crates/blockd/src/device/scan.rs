@@ -17,9 +17,8 @@ use store::format::superblock::Superblock;
 
 /// How long a scan waits for the reads.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Block devices that are never scanned: removable media, memory, and NBD devices, whose server may be this
-/// very process.
-const SKIPPED_DEVICES: [&str; 5] = ["fd", "sr", "ram", "zram", "nbd"];
+/// Block devices that are never scanned: removable media and memory.
+const SKIPPED_DEVICES: [&str; 4] = ["fd", "sr", "ram", "zram"];
 
 /// The reason why a path has no readable superblock.
 #[derive(Clone, Debug)]
@@ -108,7 +107,8 @@ fn candidates(hints: &[PathBuf], sys_block: &Path) -> Vec<PathBuf> {
             let name = device.file_name().to_string_lossy().replace('!', "/");
             // A part of a multipath or RAID device can show the superblock of the whole.
             let is_part = entries(&device.path().join("holders")).next().is_some();
-            if !is_part && !SKIPPED_DEVICES.iter().any(|prefix| name.starts_with(prefix)) {
+            let is_skipped = SKIPPED_DEVICES.iter().any(|prefix| name.starts_with(prefix));
+            if !is_part && !is_skipped && !may_be_a_volume(&device.path()) {
                 paths.push(Path::new("/dev").join(name));
             }
         }
@@ -118,9 +118,36 @@ fn candidates(hints: &[PathBuf], sys_block: &Path) -> Vec<PathBuf> {
     paths
 }
 
+/// Returns whether this process may be the server of a device, or of one below it. `device` is its sysfs directory.
+///
+/// A read of such a device waits for blockd. If blockd is killed meanwhile, it can neither exit nor be started again.
+fn may_be_a_volume(device: &Path) -> bool {
+    let name = device.file_name().unwrap_or_default().to_string_lossy();
+    // The directory of a partition is inside that of its disk.
+    let is_mapping = |file: &str| {
+        std::fs::read_to_string(device.join(file)).is_ok_and(|path| path.contains("/blockd-mapping-"))
+    };
+    let mut below = std::fs::read_dir(device.join("slaves")).into_iter().flatten().flatten();
+    ["nbd", "ublkb"].iter().any(|prefix| name.starts_with(prefix))
+        || ["loop/backing_file", "../loop/backing_file"].into_iter().any(is_mapping)
+        || below.any(|lower| may_be_a_volume(&lower.path()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mapped_volumes_and_the_devices_on_them_are_not_scanned() {
+        let dir = tempfile::tempdir().unwrap();
+        for path in ["ublkb0", "dm-1/slaves/dm-0/slaves/nbd64p1", "loop0/loop", "loop1/loop"] {
+            std::fs::create_dir_all(dir.path().join(path)).unwrap();
+        }
+        std::fs::write(dir.path().join("loop0/loop/backing_file"), "/blockd-mapping-00000000000000ab\n")
+            .unwrap();
+        std::fs::write(dir.path().join("loop1/loop/backing_file"), "/srv/drive\n").unwrap();
+        assert_eq!(candidates(&["/nowhere/sda".into()], dir.path())[1..], [PathBuf::from("/dev/loop1")]);
+    }
 
     #[test]
     fn block_devices_are_scanned_except_for_parts_of_other_devices() {
