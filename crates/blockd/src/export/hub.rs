@@ -8,7 +8,7 @@
 
 use super::latency::{Kind, Latencies};
 use super::{Owner, Requester};
-use crate::clients::{Clients, Disk, Key};
+use crate::clients::{ClientId, Clients, Disk, Key};
 use crate::control::{ExportStatus, ToControl};
 use node::{Event, ExportError, ExportInfo, ResumePoint};
 use proto::limits::{EXPORT_CREDIT_BYTES, EXPORT_CREDIT_REQUESTS};
@@ -137,6 +137,11 @@ impl Hub {
         let pending = Pending { export, requester, kind: Kind::of(&op), since: self.now, bytes };
         let ticket = Ticket(self.tickets.insert(pending) as u64);
         self.events.push_back(Event::Guest { export, request: GuestRequest { ticket, op } });
+    }
+
+    /// Returns whether the export's client is a kernel device.
+    pub(super) fn is_mapping(&self, export: ExportId) -> bool {
+        self.exports.get(&export).is_some_and(|entry| matches!(entry.key.client, ClientId::Mapping { .. }))
     }
 
     /// Returns whether an export may submit another request without exceeding its share of memory.

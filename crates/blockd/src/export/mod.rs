@@ -46,7 +46,7 @@ enum Requester {
     Ublk { mapping: u64, tag: u16 },
 }
 
-/// What a front end needs besides its own state.
+/// The resources that a front end borrows.
 pub struct Context<'a> {
     hub: &'a mut Hub,
     ring: &'a mut Ring<Tag>,
@@ -197,7 +197,10 @@ impl Exports {
 
     /// Handles [`node::Effect::ExportReconnect`]. Only NBD clients must reconnect to learn a new size.
     pub fn reconnect(&mut self, export: ExportId) {
-        if let Some((Protocol::Nbd, client)) = self.hub.owner(export) {
+        // A kernel device gets the size from its mapper, and can hang if it loses its socket while it is resized.
+        if let Some((Protocol::Nbd, client)) = self.hub.owner(export)
+            && !self.hub.is_mapping(export)
+        {
             self.nbd.reconnect(ConnId(client));
         }
     }
