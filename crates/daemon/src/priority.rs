@@ -38,16 +38,20 @@ pub fn at_normal_priority<T>(work: impl FnOnce() -> T) -> T {
 
 /// Tells the kernel that the calling thread, and the threads that it spawns afterwards, serve a block device.
 ///
-/// Their allocations then never wait for writeback, which may be waiting for them. This needs `CAP_SYS_RESOURCE`.
+/// Their allocations then never wait for writeback, which may be waiting for them. The program's code is also locked
+/// in memory, because reading it back would need free pages. Call this early, since all current mappings are locked.
 ///
 /// # Errors
-/// Fails without that capability.
+/// Fails without `CAP_SYS_RESOURCE` and `CAP_IPC_LOCK`.
 pub fn become_io_flusher() -> io::Result<()> {
     /// From `linux/prctl.h`.
     const PR_SET_IO_FLUSHER: libc::c_int = 57;
     let [on, unused]: [libc::c_ulong; 2] = [1, 0];
-    // SAFETY: this option takes only integers.
-    #[expect(unsafe_code, reason = "std does not wrap prctl")]
-    let status = unsafe { libc::prctl(PR_SET_IO_FLUSHER, on, unused, unused, unused) };
-    if status == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    // SAFETY: both calls take only integers, and change no memory.
+    #[expect(unsafe_code, reason = "std wraps neither call")]
+    let succeeded = unsafe {
+        libc::prctl(PR_SET_IO_FLUSHER, on, unused, unused, unused) == 0
+            && libc::mlockall(libc::MCL_CURRENT) == 0
+    };
+    if succeeded { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
