@@ -206,7 +206,7 @@ impl Connector {
         (hang_ups != Ok(1)).then(|| socket.as_raw_fd())
     }
 
-    /// Breaks the connection and prevents further ones, which unblocks whoever is waiting for blockd.
+    /// Breaks the connection and prevents further ones, which unblocks any thread that is waiting for blockd.
     pub fn abort(&self) {
         let mut state = self.state();
         state.aborted = true;

@@ -29,7 +29,7 @@ impl fmt::Display for Method {
     }
 }
 
-/// What the user has asked for.
+/// The options that the user has requested.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Options {
     /// `None` selects the best method that works.
@@ -173,7 +173,7 @@ impl fmt::Display for Problem {
 pub struct Record {
     /// Identifies the device to blockd and to the kernel. A new device gets a new id, because it has no cached data.
     pub(crate) id: u64,
-    /// What the user has asked for.
+    /// The options that the user has requested.
     pub options: Options,
     /// Whether to keep trying if the device cannot be created. It is false if a command is waiting for the result.
     pub(crate) retry: bool,

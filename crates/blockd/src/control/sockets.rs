@@ -30,7 +30,7 @@ const STEM_MAX: usize = 64;
 /// How long the connection of a hypervisor that has just exited may take to end.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What is happening on a socket.
+/// The activity on a socket.
 #[derive(Default)]
 struct Activity {
     connection: Option<Arc<UnixStream>>,

@@ -7,8 +7,8 @@ use crate::tls::node_credential;
 
 use blockd::control::Status;
 use blockd::control::{ToControl, ToShard, VolumeQuery};
-use blockd::export::nbd::Limits;
 use blockd::export::latency::Kind;
+use blockd::export::nbd::Limits;
 use blockd::net::{Handshaker, listener};
 use blockd::ring::Ring;
 use blockd::shard::mailbox::{Mailbox, Sender};

@@ -1,4 +1,4 @@
-//! What the driver shows, permits and refuses.
+//! The objects that the driver lists, and the requests that it refuses.
 
 use crate::harness::{Plugin, Worker, can_mount, check_empty, start_cluster};
 use crate::requests::{self, Claim, MIB, list_snapshots, list_volumes};

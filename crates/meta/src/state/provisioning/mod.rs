@@ -1,4 +1,4 @@
-//! What a container orchestrator needs: publishing volumes to its hosts, and deleting objects in any order.
+//! Support for container orchestrators: publishing volumes to their hosts, and deleting objects in any order.
 //!
 //! **Publications.** A volume is published to one host that writes, or to several that read. The hosts need not be
 //! nodes, and a host may move its connection from one node to another. The writer is therefore identified by a
