@@ -101,6 +101,8 @@ impl Service {
 
     fn restart(&self) -> Result<()> {
         self.kill();
+        // A child that the process has just forked keeps the old socket open until it executes its program.
+        wait_until("the old socket to close", 60, || Ok(UnixStream::connect(&self.socket).is_err()))?;
         *self.child.lock().expect("not poisoned") = self.command.lock().expect("not poisoned").spawn()?;
         self.wait_for_socket()
     }
