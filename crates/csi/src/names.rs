@@ -16,6 +16,9 @@ pub const DRIVER: &str = "csi.blockd.io";
 pub const SNAPSHOT_KEY: &str = "snapshot";
 /// The StorageClass parameter, and the entry of the volume context, with additional arguments for mkfs.
 pub const MKFS_OPTIONS_KEY: &str = "mkfsOptions";
+/// The entry of the volume context that says that the driver has created the volume empty, and for a file system.
+/// Kubernetes never hands such a volume to a pod as a raw device.
+pub const CREATED_EMPTY_KEY: &str = "createdEmpty";
 /// The part of a retired volume's name that follows its former name.
 pub const RETIRED_INFIX: &str = ".deleted-";
 

@@ -52,10 +52,13 @@ pub async fn create(cluster: Cluster, request: v1::CreateVolumeRequest) -> Resul
     let accessible_topology =
         nodes.iter().filter(confines_pods).map(|node| names::topology(Some(&node.name))).collect();
     let context = new.parameters.mkfs_options.map(|options| (names::MKFS_OPTIONS_KEY.into(), options));
+    let is_mounted = |capability| Access::parse(Some(capability)).is_ok_and(|access| access.mount.is_some());
+    let created_empty = (new.source.is_none() && request.volume_capabilities.iter().all(is_mounted))
+        .then(|| (names::CREATED_EMPTY_KEY.into(), "true".into()));
     let volume = v1::Volume {
         capacity_bytes: signed(volume.size),
         volume_id: new.name,
-        volume_context: context.into_iter().collect(),
+        volume_context: context.into_iter().chain(created_empty).collect(),
         content_source: request.volume_content_source,
         accessible_topology,
     };

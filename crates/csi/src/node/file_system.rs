@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | a complete file system | remove any markers, and mount |
 //! | a marker, and no complete file system | format |
-//! | no signature, and zeroes at the start, at the end and in samples of the rest | write the markers, and format |
+//! | no signature, and only zeroes (see [`Formatting::created_empty`]) | write the markers, and format |
 //! | anything else | refuse |
 //!
 //! mkfs.ext4 writes its superblock last, and mkfs.xfs clears a flag in its superblock last. If mkfs overwrites all
@@ -46,6 +46,15 @@ impl std::fmt::Display for Unsuitable {
     }
 }
 
+/// How to treat a device that has no file system.
+#[derive(Clone, Copy)]
+pub struct Formatting<'a> {
+    pub mkfs_options: &'a str,
+    /// Whether the volume can only hold a file system that the driver has created. Samples then suffice to find the
+    /// remains of a damaged one. Any other device is read completely before it is formatted.
+    pub created_empty: bool,
+}
+
 /// A device that no other process of the driver works on.
 pub struct LockedDevice<'a> {
     path: &'a Path,
@@ -74,10 +83,10 @@ impl<'a> LockedDevice<'a> {
         &self,
         target: &Path,
         options: &MountOptions,
-        mkfs_options: &str,
+        formatting: Formatting,
         read_only: bool,
     ) -> Result<FileSystem> {
-        let file_system = self.prepare(options.file_system, mkfs_options, read_only)?;
+        let file_system = self.prepare(options.file_system, formatting, read_only)?;
         let own_flags = match (file_system, read_only) {
             (FileSystem::Ext4, false) => "rw",
             // A read-only device cannot replay the journal. The kernel then refuses the mount, whereas `noload` or
@@ -111,7 +120,12 @@ impl<'a> LockedDevice<'a> {
     }
 
     /// Makes sure that the device has a complete file system, and returns its type.
-    fn prepare(&self, wanted: Option<FileSystem>, mkfs_options: &str, read_only: bool) -> Result<FileSystem> {
+    fn prepare(
+        &self,
+        wanted: Option<FileSystem>,
+        formatting: Formatting,
+        read_only: bool,
+    ) -> Result<FileSystem> {
         let refuse = |reason: String| anyhow::Error::msg(Unsuitable(reason));
         // Reading comes first, because blkid reports no signature for a device that it cannot read.
         let first = self.read(0, BLOCK)?;
@@ -126,7 +140,7 @@ impl<'a> LockedDevice<'a> {
                         "it contains {signature} instead of {wanted}; correct fsType or volumeMode"
                     ))
                 })?,
-            None if !is_marked && !self.is_blank()? => {
+            None if !is_marked && !self.is_blank(formatting.created_empty)? => {
                 let reason = "it contains data but no file system, and is not formatted so as to keep the data; \
                               repair it, or use it with `volumeMode: Block`";
                 bail!(refuse(reason.into()));
@@ -134,7 +148,7 @@ impl<'a> LockedDevice<'a> {
             None if read_only => bail!(refuse("it is read-only and has no file system yet".into())),
             None => {
                 let file_system = wanted.unwrap_or(FileSystem::Ext4);
-                self.format(file_system, mkfs_options)?;
+                self.format(file_system, formatting.mkfs_options)?;
                 file_system
             }
         };
@@ -168,10 +182,11 @@ impl<'a> LockedDevice<'a> {
         Ok(value("TYPE=").map(String::from).or_else(table))
     }
 
-    fn is_blank(&self) -> Result<bool> {
-        let pieces = (0..HEAD.min(self.size)).step_by(PIECE).chain([self.size.saturating_sub(EDGE)]);
+    fn is_blank(&self, samples_suffice: bool) -> Result<bool> {
+        let head = if samples_suffice { HEAD.min(self.size) } else { self.size };
+        let pieces = (0..head).step_by(PIECE).chain([self.size.saturating_sub(EDGE)]);
         let samples = (1..SAMPLES).map(|index| self.size / SAMPLES * index / BLOCK as u64 * BLOCK as u64);
-        let samples = samples.filter(|offset| *offset >= HEAD).chain(self.marker_offsets());
+        let samples = samples.filter(|offset| *offset >= head).chain(self.marker_offsets());
         let zeroes = vec![0; PIECE];
         for (offset, length) in
             pieces.map(|offset| (offset, PIECE)).chain(samples.map(|offset| (offset, BLOCK)))

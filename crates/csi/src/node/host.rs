@@ -3,7 +3,7 @@
 //! Staging maps the volume and, unless it is a raw block device, mounts it at the staging path. Publishing binds that
 //! mount, or the device node, to a pod's target path.
 
-use super::file_system::{LockedDevice, Unsuitable};
+use super::file_system::{Formatting, LockedDevice, Unsuitable};
 use super::mounts::{self, Mount};
 use crate::access::{Access, FileSystem, MountOptions};
 use crate::{Result, credential, names, required, signed, v1};
@@ -43,7 +43,7 @@ struct Staging<'a> {
     access: Access,
     /// The snapshot that stands in for the volume if that is published read-only.
     snapshot: Option<&'a String>,
-    mkfs_options: &'a str,
+    formatting: Formatting<'a>,
 }
 
 impl<'a> Staging<'a> {
@@ -59,7 +59,10 @@ impl<'a> Staging<'a> {
             access: Access::parse(capability)?,
             path: absolute("staging_target_path", path)?,
             snapshot: publish_context.get(names::SNAPSHOT_KEY),
-            mkfs_options: volume_context.get(names::MKFS_OPTIONS_KEY).map_or("", String::as_str),
+            formatting: Formatting {
+                mkfs_options: volume_context.get(names::MKFS_OPTIONS_KEY).map_or("", String::as_str),
+                created_empty: volume_context.contains_key(names::CREATED_EMPTY_KEY),
+            },
         };
         if !names::is_valid(volume) {
             return Err(Status::not_found(format!("volume {volume} does not exist")));
@@ -83,7 +86,7 @@ impl<'a> Staging<'a> {
             mounts::unmount(self.path)?;
             fs::create_dir_all(self.path)
                 .with_context(|| format!("cannot create {}", self.path.display()))?;
-            locked.mount(self.path, options, self.mkfs_options, device.read_only)?;
+            locked.mount(self.path, options, self.formatting, device.read_only)?;
         }
         // The volume may be larger than the snapshot from which it was restored.
         grow(&locked, device)

@@ -57,7 +57,8 @@ fn forced_move(controller: &Plugin, old: &Worker, new: &Worker) -> Result<()> {
 }
 
 fn foreign_data_is_not_formatted(controller: &Plugin, worker: &Worker) -> Result<()> {
-    const LAST_BYTE: u64 = (16 << 20) - 1;
+    const LAST_BYTE: u64 = (320 << 20) - 1;
+    const BETWEEN_SAMPLES: u64 = (270 << 20) + 12_345;
     let (raw, mounted) = (Claim::new("used", "block").on(worker)?, Claim::new("used", "ext4").on(worker)?);
     let set = |offset, byte| {
         worker.plugin.call(raw.stage())?;
@@ -68,9 +69,9 @@ fn foreign_data_is_not_formatted(controller: &Plugin, worker: &Worker) -> Result
         device.sync_all()?;
         anyhow::Ok(previous[0])
     };
-    controller.call(raw.claim.create(16))?;
+    controller.call(raw.claim.create(320))?;
     controller.call(raw.attach())?;
-    for offset in [5000, 7 << 20, LAST_BYTE] {
+    for offset in [5000, BETWEEN_SAMPLES, LAST_BYTE] {
         set(offset, 7)?;
         worker.plugin.refuses(mounted.stage(), Code::FailedPrecondition, "contains data")?;
         assert!(worker.mapped().is_empty(), "a failed call has left a device");

@@ -145,6 +145,7 @@ fn parameters_and_topology(cluster: &Cluster, controller: &Plugin, worker: &Work
     let available = controller.call(v1::GetCapacityRequest::default())?.available_capacity;
     assert!((MIB..512 * MIB).contains(&available), "{available}");
 
+    assert!(volume.volume_context.contains_key("createdEmpty"));
     let pod = claim.on(worker)?;
     controller.call(pod.attach())?;
     worker
