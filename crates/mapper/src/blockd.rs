@@ -27,7 +27,7 @@ pub enum Changes {
     Relay(published::Status),
 }
 
-/// The calls of `devices.proto` for one mapping. All but [`Blockd::close`] end early when the mapper is told to stop.
+/// The calls of `devices.proto` for one mapping. All but [`Blockd::close`] end early when the mapper must stop.
 ///
 /// There are no timeouts or keepalives. A blockd that is frozen still has the volume open, so waiting is correct.
 pub struct Blockd {
@@ -51,7 +51,7 @@ impl Blockd {
         *self.stop.borrow()
     }
 
-    /// Runs `future`, unless the mapper is told to stop first.
+    /// Runs `future`, unless the mapper must stop first.
     pub fn wait<T>(&self, future: impl Future<Output = Result<T, Problem>>) -> Result<T, Problem> {
         let mut stop = self.stop.clone();
         self.runtime.block_on(async {
@@ -67,7 +67,7 @@ impl Blockd {
         self.wait(async { future.await.map_err(|status| to_problem(&status)) })
     }
 
-    /// Sleeps for `duration`, or until the mapper is told to stop.
+    /// Sleeps for `duration`, or until the mapper must stop.
     pub fn pause(&self, duration: Duration) {
         let _ = self.unless_stopped(async {
             tokio::time::sleep(duration).await;

@@ -57,7 +57,7 @@ impl Supervisor {
         Supervisor { published: context.record.clone(), context, driver: None, link }
     }
 
-    /// Serves the mapping until the mapper is told to stop, or until a first attempt that must not be retried fails.
+    /// Serves the mapping until the mapper must stop, or until a first attempt that must not be retried fails.
     pub fn run(mut self) {
         let failure = self.serve();
         self.context.record.problem = None;

@@ -23,7 +23,7 @@ const TIMEOUT_SECS: u64 = 600;
 const UPLOAD_DISK_BYTES: u64 = 1 << 30;
 const CONSOLE_TAIL_LINES: usize = 40;
 
-/// What a guest runs as process 1.
+/// The program that a guest runs as process 1.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Init {
     /// Only the shell that runs the test's commands. It boots quickly, but has no udev and cannot reboot.

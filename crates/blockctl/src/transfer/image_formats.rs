@@ -1,7 +1,7 @@
 //! Image formats other than raw, which a private `qemu-nbd` presents as raw images.
 //!
 //! A guest controls the contents of its raw disk, and can make them look like a qcow2 image whose backing file is any
-//! file on this host. QEMU is therefore always told the format, and images that refer to other files are refused
+//! file on this host. QEMU therefore always gets an explicit format, and images that refer to other files are refused
 //! unless the user allows them.
 
 use super::image::unreadable;

@@ -13,7 +13,7 @@ use std::process::{Child, Command};
 use std::time::Instant;
 
 /// PostgreSQL refuses to run as root.
-const NOBODY: u32 = 65534;
+const POSTGRES_UID: u32 = 65534;
 
 /// A PostgreSQL server with its data and its WAL on two volumes.
 struct Database<'a> {
@@ -27,7 +27,7 @@ struct Database<'a> {
 fn postgres_program(cluster: &Cluster, name: &str) -> Result<Command> {
     let bin_dir = cluster.program("pg_config").arg("--bindir").run()?;
     let mut command = cluster.program(&format!("{}/{name}", bin_dir.trim()));
-    command.uid(NOBODY).gid(NOBODY).env("PGUSER", "test").env("PGDATABASE", "postgres");
+    command.uid(POSTGRES_UID).gid(POSTGRES_UID).env("PGUSER", "test").env("PGDATABASE", "postgres");
     Ok(command)
 }
 
@@ -38,7 +38,7 @@ impl<'a> Database<'a> {
         fs::create_dir(&dir)?;
         [&dir, &data.target, &wal.target]
             .iter()
-            .try_for_each(|path| chown(path, Some(NOBODY), Some(NOBODY)))?;
+            .try_for_each(|path| chown(path, Some(POSTGRES_UID), Some(POSTGRES_UID)))?;
         let (data, wal) = (data.target.join("data"), wal.target.join("wal"));
         if data.exists() {
             // These refer to the server that is still running on the original volumes.

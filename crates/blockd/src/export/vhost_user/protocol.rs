@@ -206,7 +206,7 @@ fn eventfd(file: File) -> Result<File> {
         .ok_or(Error::InvalidOperation("queue notifications need an eventfd"))
 }
 
-/// Creates a zeroed file of `len` bytes whose size nobody can change.
+/// Creates a zeroed file of `len` bytes that is sealed against resizing.
 fn sealed_memory(len: u64) -> io::Result<File> {
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
     let file = File::from(rustix::fs::memfd_create("blockd-inflight", flags)?);

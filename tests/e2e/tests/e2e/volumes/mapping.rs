@@ -241,7 +241,7 @@ fn unmapping_needs_neither_blockd_nor_the_mapper() -> Result<()> {
     writer.wait()?.exit_code(1)?;
     wait_until("the device to be released", 60, released)?;
     assert!(states(&cluster)?.is_empty());
-    // The mapper stays until it has told blockd, which would otherwise keep the volume attached.
+    // The mapper stays until it has notified blockd, which would otherwise keep the volume attached.
     cluster.start("n1")?;
     wait_for_exit(mapper)?;
     cluster.wait("v", "detached")?;
