@@ -451,7 +451,8 @@ impl Op {
             Op::Provision { .. } => FeatureLevel::PROVISIONING,
             Op::Access(
                 AccessOp::UserCreate { user: User { role: Role::Provisioner, .. }, .. }
-                | AccessOp::Log(AccessEvent::UserCreated { role: Role::Provisioner, .. }),
+                | AccessOp::Log(AccessEvent::UserCreated { role: Role::Provisioner, .. } | AccessEvent::Web(_))
+                | AccessOp::Web(_),
             ) => FeatureLevel::PROVISIONING,
             _ => FeatureLevel::FIRST,
         }

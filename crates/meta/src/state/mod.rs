@@ -89,6 +89,7 @@ pub struct MetaState {
     /// Removed drives and the time of removal (Unix ms). They cannot rejoin without being reformatted.
     pub(crate) removed: BTreeMap<DriveId, u64>,
     access: access::Access,
+    web: access::web::Web,
     usages: BTreeMap<VolumeId, provisioning::Usage>,
     pub(crate) index: Index,
     /// The rows changed by the command being applied.
@@ -123,6 +124,7 @@ impl PartialEq for MetaState {
             && self.found == other.found
             && self.removed == other.removed
             && self.access == other.access
+            && self.web == other.web
             && self.usages == other.usages
             && self.index == other.index
     }
@@ -246,6 +248,10 @@ impl MetaState {
     /// Returns the number of replicas on a drive, including those whose records do not exist yet.
     pub fn replicas_on(&self, drive: DriveId) -> u64 {
         self.index.replicas.get(&drive).copied().unwrap_or(0)
+    }
+    /// Returns the number of replicas of each branch on a drive, counted as in [`MetaState::replicas_on`].
+    pub fn branches_on(&self, drive: DriveId) -> Option<&BTreeMap<BranchId, u32>> {
+        self.index.uses.get(&drive)
     }
     /// Returns whether the node is marked down or unknown.
     pub fn node_down(&self, node: NodeId) -> bool {

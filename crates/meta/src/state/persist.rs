@@ -38,6 +38,7 @@ impl MetaState {
             Key::Snapshot(b, g) => self.snapshots.get(&(b, g)).map(encode),
             Key::PendingList(d, b) => self.pending_lists.get(&(d, b)).map(encode),
             Key::Job(j) => self.jobs.get(&j).map(encode),
+            Key::Web => (!self.web.is_empty()).then(|| encode(&self.web)),
             Key::Access => self.has_access_row().then(|| encode(&self.access)),
             Key::Recovery => self.recovery.as_ref().map(encode),
             Key::Frozen(b) => self.frozen.get(&b).map(encode),
@@ -76,6 +77,7 @@ impl MetaState {
             .chain(self.found.keys().map(|(b, d)| Key::Found(*b, *d)))
             .chain(self.removed.keys().map(|d| Key::Removed(*d)))
             .chain(self.has_access_row().then_some(Key::Access))
+            .chain((!self.web.is_empty()).then_some(Key::Web))
             .chain(self.usages.keys().map(|v| Key::Usage(*v)))
             .map(|k| Row {
                 table: k.table(),
@@ -145,6 +147,7 @@ impl MetaState {
             Key::PendingList(d, b) => drop(self.pending_lists.insert((d, b), decode(value)?)),
             Key::Job(j) => drop(self.jobs.insert(j, decode(value)?)),
             Key::Access => self.access = decode(value)?,
+            Key::Web => self.web = decode(value)?,
             Key::Recovery => self.recovery = Some(decode(value)?),
             Key::Frozen(b) => drop(self.frozen.insert(b, decode(value)?)),
             Key::Found(b, d) => drop(self.found.insert((b, d), decode(value)?)),

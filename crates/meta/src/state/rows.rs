@@ -61,10 +61,12 @@ pub enum Table {
     Access = 41,
     /// The publication or retirement of a volume, by volume.
     Usages = 42,
+    /// The single row of API tokens and the webhook.
+    Web = 43,
 }
 impl Table {
     /// Every table.
-    pub const ALL: [Table; 24] = [
+    pub const ALL: [Table; 25] = [
         Table::Header,
         Table::Settings,
         Table::Nodes,
@@ -89,6 +91,7 @@ impl Table {
         Table::Removed,
         Table::Access,
         Table::Usages,
+        Table::Web,
     ];
     /// Returns the table with the given on-disk number.
     pub fn from_number(n: u8) -> Option<Table> {
@@ -163,6 +166,7 @@ pub(crate) enum Key {
     Removed(DriveId),
     Access,
     Usage(VolumeId),
+    Web,
 }
 
 impl Key {
@@ -187,6 +191,7 @@ impl Key {
             Key::PolicyUse(..) => Table::PolicyBindings,
             Key::Quota(_) => Table::Quotas,
             Key::Access => Table::Access,
+            Key::Web => Table::Web,
             Key::Usage(_) => Table::Usages,
             Key::Recovery => Table::Recovery,
             Key::Frozen(_) => Table::Frozen,
@@ -197,7 +202,7 @@ impl Key {
 
     pub(crate) fn bytes(self) -> Vec<u8> {
         match self {
-            Key::Head | Key::Settings | Key::Recovery | Key::Access => vec![0],
+            Key::Head | Key::Settings | Key::Recovery | Key::Access | Key::Web => vec![0],
             Key::Node(n) => n.0.to_be_bytes().to_vec(),
             Key::Drive(d) | Key::Removed(d) => d.0.to_be_bytes().to_vec(),
             Key::Volume(v) | Key::Trash(v) | Key::Quota(v) | Key::Usage(v) => v.0.to_be_bytes().to_vec(),
@@ -252,6 +257,7 @@ impl Key {
             }
             Table::Jobs => Key::Job(JobId(be64(key)?)),
             Table::Access => Key::Access,
+            Table::Web => Key::Web,
             Table::Usages => Key::Usage(VolumeId(be64(key)?)),
             Table::Recovery => Key::Recovery,
             Table::Frozen => Key::Frozen(BranchId(be64(key)?)),

@@ -43,6 +43,7 @@ fn released_rows_are_unchanged() {
     check_row::<proto::inventory::BranchInventory>("row-found");
     if fixtures::is_released(FeatureLevel::PROVISIONING.0) {
         check_row::<meta::provisioning::Usage>("row-usage");
+        check_row::<meta::access::web::Web>("row-web");
     }
 }
 

@@ -52,6 +52,7 @@ impl MetaState {
             AccessOp::Enroll { token, key, applicant } => {
                 return self.apply_enroll(at, token, *key, applicant).map(AdminResponse::Enrolled);
             }
+            AccessOp::Web(op) => return self.apply_web(at, op),
             AccessOp::TokenCreate { hash, ttl_ms, node_only } => {
                 Some(self.apply_token_create(at, *hash, *ttl_ms, *node_only))
             }

@@ -8,6 +8,7 @@
 mod apply;
 mod grants;
 mod text;
+pub mod web;
 
 pub use text::{AccessEvent, AccessRefusal};
 
@@ -149,6 +150,8 @@ pub enum AccessOp {
     NodeRevoke { name: String },
     /// Cancels all unused join tokens.
     TokensCancel,
+    /// Changes the API tokens or the webhook.
+    Web(web::WebOp),
 }
 
 /// The cluster's authorities and the holders of its certificates. It is stored as one row.

@@ -1,6 +1,7 @@
 //! The events and refusals that concern access to the cluster, and their wording.
 
 use super::Role;
+use super::web::WebEvent;
 use crate::api::refusal::AdminRefusal;
 use crate::state::settings::format_ms;
 use proto::exit;
@@ -28,6 +29,7 @@ pub enum AccessEvent {
     Revoked { volume: String, user: String },
     NodeRevoked { name: String },
     TokensCancelled,
+    Web(WebEvent),
 }
 
 impl AccessEvent {
@@ -50,6 +52,7 @@ impl AccessEvent {
             AccessEvent::Revoked { .. } => "VolumeRevoked",
             AccessEvent::NodeRevoked { .. } => "NodeRevoked",
             AccessEvent::TokensCancelled => "TokensCancelled",
+            AccessEvent::Web(event) => event.name(),
         }
     }
 }
@@ -100,6 +103,7 @@ impl fmt::Display for AccessEvent {
             AccessEvent::Revoked { volume, user } => write!(f, "Revoked volume {volume} from user {user}"),
             AccessEvent::NodeRevoked { name } => write!(f, "Revoked the certificate of node {name}"),
             AccessEvent::TokensCancelled => f.write_str("Cancelled all unused join tokens"),
+            AccessEvent::Web(event) => event.fmt(f),
         }
     }
 }
@@ -120,6 +124,10 @@ pub enum AccessRefusal {
     UserExists { name: String },
     /// No user has this name.
     NoUser { name: String },
+    /// An API token has this name.
+    ApiTokenExists { name: String },
+    /// No API token has this name.
+    NoApiToken { name: String },
 }
 
 impl From<AccessRefusal> for AdminRefusal {
@@ -136,8 +144,8 @@ impl AccessRefusal {
             AccessRefusal::MetadExists { .. } => (2104, exit::CONFLICT),
             AccessRefusal::MetadWasRemoved => (2102, exit::PERMISSION),
             AccessRefusal::NoMetad { .. } => (1905, exit::NOT_FOUND),
-            AccessRefusal::UserExists { .. } => (1008, exit::CONFLICT),
-            AccessRefusal::NoUser { .. } => (1007, exit::NOT_FOUND),
+            AccessRefusal::UserExists { .. } | AccessRefusal::ApiTokenExists { .. } => (1008, exit::CONFLICT),
+            AccessRefusal::NoUser { .. } | AccessRefusal::NoApiToken { .. } => (1007, exit::NOT_FOUND),
         }
     }
 
@@ -174,6 +182,14 @@ impl AccessRefusal {
             ),
             AccessRefusal::NoUser { name } => {
                 (format!("User {name} not found"), "no user has this name", "blockctl user list".into())
+            }
+            AccessRefusal::ApiTokenExists { name } => (
+                format!("Token {name} already exists"),
+                "token names must be unique",
+                "choose another name, or add --replace to revoke the existing token".into(),
+            ),
+            AccessRefusal::NoApiToken { name } => {
+                (format!("Token {name} not found"), "no token has this name", "blockctl token list".into())
             }
         }
     }
