@@ -4,6 +4,7 @@ use std::error::Error;
 
 const FILES: &[&str] = &[
     "blockd/error.proto",
+    "blockd/telemetry.proto",
     "blockd/node.proto",
     "blockd/provisioning.proto",
     "blockd/cluster.proto",

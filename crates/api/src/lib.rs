@@ -11,19 +11,23 @@
 //! | `admin.proto` | blockctl to blockd | Status, drives and shutdown of one node |
 //! | `devices.proto` | blockctl and blockd-map to blockd | vhost-user-blk sockets and kernel block devices |
 //! | `node.proto` | blockd to metad | Registration, and `proto::control` messages as opaque bytes |
+//! | `telemetry.proto` | blockd to metad | Measurements and examinations, see [`telemetry`] |
 //! | `raft.proto` | metad to metad | openraft's messages as opaque bytes |
 //! | `error.proto` | all | Structured errors, see [`error`] |
 //!
 //! [`tls`] connects to metad, [`enroll`] obtains a certificate, and [`listener`] protects a server from hostile
-//! connections.
+//! connections. [`https`] and [`tokens`] are the server and the authentication of the dashboard and the metrics pages.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
 pub mod dry_run;
 pub mod enroll;
 pub mod error;
+pub mod https;
 pub mod listener;
+pub mod telemetry;
 pub mod tls;
+pub mod tokens;
 
 /// Generated messages, clients and servers of the `blockd.v1` package.
 #[allow(missing_docs, clippy::all, clippy::pedantic, clippy::restriction, reason = "generated code")]

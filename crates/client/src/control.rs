@@ -134,6 +134,7 @@ pub struct Control {
     directory: Mutex<Directory>,
     tls: Option<Tls>,
     timeout: Duration,
+    attempt_timeout: Duration,
 }
 
 impl Control {
@@ -166,7 +167,7 @@ impl Control {
             }
         }
         let directory = Mutex::new(Directory { endpoints, channels: BTreeMap::new(), current: 0 });
-        Ok(Control { directory, tls, timeout })
+        Ok(Control { directory, tls, timeout, attempt_timeout: ATTEMPT_TIMEOUT })
     }
 
     /// Makes the client try these addresses first. It has no effect on a client of local sockets.
@@ -178,7 +179,13 @@ impl Control {
     /// Returns a client for the same metads with a different timeout.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Control {
-        Control { directory: Mutex::new(self.directory().clone()), tls: self.tls.clone(), timeout }
+        Control { directory: Mutex::new(self.directory().clone()), tls: self.tls.clone(), timeout, ..*self }
+    }
+
+    /// Makes each attempt wait for up to `timeout` instead of five seconds, for a call that takes long by design.
+    #[must_use]
+    pub fn with_attempt_timeout(self, timeout: Duration) -> Control {
+        Control { attempt_timeout: timeout, ..self }
     }
 
     /// Sends `request` to the leader with `method`, and retries until a response arrives or the timeout
@@ -227,7 +234,7 @@ impl Control {
             }
             let response = method(&mut rpc, request.clone());
             let mut leader = None;
-            match attempt(&address, ATTEMPT_TIMEOUT.min(remaining), response).await {
+            match attempt(&address, self.attempt_timeout.min(remaining), response).await {
                 Ok(response) => return Ok(response),
                 Err(Failure::Refused(detail)) => return Err(ControlError::Refused(detail)),
                 Err(Failure::Unreachable(_)) => {}

@@ -98,7 +98,8 @@ impl Survey {
 async fn probe(address: &str, via: &str, tls: Option<Tls>) -> Result<MetadInfo, String> {
     let mut rpc = connect(via, tls.as_ref()).map_err(|error| error.to_string())?;
     let relay_to = if address == via { String::new() } else { address.into() };
-    match tokio::time::timeout(RESPONSE_TIMEOUT, rpc.metad(MetadRequest { relay_to })).await {
+    match tokio::time::timeout(RESPONSE_TIMEOUT, rpc.metad(MetadRequest { relay_to, with_log: false })).await
+    {
         Ok(response) => response.map(tonic::Response::into_inner).map_err(|status| root_cause(&status)),
         Err(_) => Err("no response".into()),
     }

@@ -70,6 +70,54 @@ impl Address {
     }
 }
 
+/// The listen address of a service that is on by default. In a configuration file it is `host:port`, `auto` or `off`.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum OptionalPort {
+    /// The service's usual port, on the host of the daemon's main address.
+    #[default]
+    Auto,
+    /// The service is not offered.
+    Off,
+    /// This address.
+    At(Address),
+}
+
+impl OptionalPort {
+    /// Returns the address to bind, if any. If the daemon's `main` address has port 0, so has the automatic one,
+    /// because several such daemons usually share a host.
+    #[must_use]
+    pub fn address(&self, main: &Address, usual_port: u16) -> Option<Address> {
+        match self {
+            OptionalPort::Auto => Some(main.with_port(if main.port == 0 { 0 } else { usual_port })),
+            OptionalPort::Off => None,
+            OptionalPort::At(address) => Some(address.clone()),
+        }
+    }
+}
+
+impl TryFrom<String> for OptionalPort {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<OptionalPort, String> {
+        match text.as_str() {
+            "auto" => Ok(OptionalPort::Auto),
+            "off" => Ok(OptionalPort::Off),
+            _ => text.parse().map(OptionalPort::At).map_err(|error| format!("{error}, \"auto\" or \"off\"")),
+        }
+    }
+}
+
+impl From<OptionalPort> for String {
+    fn from(port: OptionalPort) -> String {
+        match port {
+            OptionalPort::Auto => "auto".into(),
+            OptionalPort::Off => "off".into(),
+            OptionalPort::At(address) => address.into(),
+        }
+    }
+}
+
 impl FromStr for Address {
     type Err = String;
 

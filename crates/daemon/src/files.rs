@@ -46,10 +46,10 @@ pub fn read_optional(path: &Path) -> io::Result<Option<String>> {
 ///
 /// # Errors
 /// Fails on an I/O error. The file then has either its old or its new content.
-pub fn replace(dir: &Path, name: &str, text: &str) -> io::Result<()> {
+pub fn replace(dir: &Path, name: &str, content: impl AsRef<[u8]>) -> io::Result<()> {
     let temporary = dir.join(format!("{name}.new"));
     let mut file = File::create(&temporary)?;
-    file.write_all(text.as_bytes())?;
+    file.write_all(content.as_ref())?;
     file.sync_all()?;
     std::fs::rename(&temporary, dir.join(name))?;
     File::open(dir)?.sync_all()

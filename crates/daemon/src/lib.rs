@@ -18,8 +18,9 @@ mod log_rotation;
 pub mod logging;
 pub mod metrics;
 pub mod priority;
+pub mod process;
 
-pub use address::{Address, Resolver};
+pub use address::{Address, OptionalPort, Resolver};
 
 use sd_notify::NotifyState;
 use serde::{Deserialize, Serialize};

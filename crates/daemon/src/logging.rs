@@ -9,7 +9,7 @@
 use crate::LogFormat;
 use crate::log_rotation::Stderr;
 use chrono::{DateTime, SecondsFormat};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fmt::Write as _;
 use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -25,6 +25,16 @@ const PER_SECOND: u32 = 5;
 
 /// The names of the cluster's nodes, by their displayed IDs.
 static NODE_NAMES: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
+
+/// The number of lines that [`recent`] returns at most.
+const RECENT_LINES: usize = 2000;
+static RECENT: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
+
+/// Returns the most recent lines of this process's log, oldest first, for support bundles.
+#[must_use]
+pub fn recent() -> String {
+    RECENT.lock().map(|lines| lines.iter().map(String::as_str).collect()).unwrap_or_default()
+}
 
 /// Sets the names under which nodes appear in the log. Each item is a displayed ID, such as `n2`, and a name.
 pub fn set_node_names(names: impl IntoIterator<Item = (String, String)>) {
@@ -114,6 +124,12 @@ impl<S: Subscriber> Layer<S> for LineLayer {
         };
         if let Ok(mut out) = self.out.lock() {
             out.write(line.as_bytes());
+        }
+        if let Ok(mut recent) = RECENT.lock() {
+            if recent.len() == RECENT_LINES {
+                recent.pop_front();
+            }
+            recent.push_back(line);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Renders the `/metrics` page in the OpenMetrics text format, which Prometheus scrapes.
+//! Renders the `/metrics` page in Prometheus's text format.
 //!
 //! The daemons keep their counters in plain fields, so that counting needs neither locks nor atomics. Each
 //! scrape builds a new [`Page`] from a snapshot of those fields. `docs/reference/metrics.md` lists
@@ -7,11 +7,11 @@
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet, text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
+use std::collections::BTreeSet;
 use std::fmt;
 
 /// The `Content-Type` header of the page.
-pub const CONTENT_TYPE: [(&str, &str); 1] =
-    [("content-type", "application/openmetrics-text; version=1.0.0; charset=utf-8")];
+pub const CONTENT_TYPE: [(&str, &str); 1] = [("content-type", "text/plain; version=0.0.4; charset=utf-8")];
 
 /// The label names and unescaped label values of one time series.
 pub type Labels = Vec<(&'static str, String)>;
@@ -21,6 +21,8 @@ pub type Labels = Vec<(&'static str, String)>;
 pub enum Value {
     /// A total that only increases. The page appends `_total` to the metric's name.
     Counter(u64),
+    /// Like `Counter`, for a fractional total.
+    FloatCounter(f64),
     /// An integer that can increase and decrease.
     Gauge(u64),
     /// A fractional number that can increase and decrease.
@@ -36,7 +38,11 @@ pub enum Value {
 
 /// A metrics page under construction.
 #[derive(Debug, Default)]
-pub struct Page(Registry);
+pub struct Page {
+    registry: Registry,
+    /// The names of the counters, without `_total`.
+    counters: BTreeSet<String>,
+}
 
 impl Page {
     /// Adds a metric without labels. The page appends a full stop to `help`.
@@ -52,8 +58,24 @@ impl Page {
         for (_, value) in series.iter_mut().flat_map(|(labels, _)| labels) {
             *value = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
         }
-        if !series.is_empty() {
-            self.0.register(name, help, Family(series));
+        if let Some((_, value)) = series.first() {
+            if matches!(value, Value::Counter(_) | Value::FloatCounter(_)) {
+                self.counters.insert(name.into());
+            }
+            self.registry.register(name, help, Family(series));
+        }
+    }
+
+    /// Adds the version of the program `daemon`, and the standard metrics of its process.
+    pub fn add_process(&mut self, daemon: &str, version: &str) {
+        let labels = vec![("daemon", daemon.to_owned()), ("version", version.to_owned())];
+        self.add_family("blockd_build_info", "The daemon's release", [(labels, Value::Gauge(1))]);
+        let Some(usage) = crate::process::Usage::now() else { return };
+        self.add("process_cpu_seconds", "CPU time used", Value::FloatCounter(usage.cpu.as_secs_f64()));
+        self.add("process_resident_memory_bytes", "Resident memory", Value::Gauge(usage.resident_bytes));
+        self.add("process_start_time_seconds", "When the process started", Value::Gauge(usage.start_secs));
+        if let Some(files) = crate::process::open_files() {
+            self.add("process_open_fds", "Open file descriptors", Value::Gauge(files));
         }
     }
 
@@ -63,8 +85,18 @@ impl Page {
     /// Panics if an integer gauge exceeds `i64::MAX`.
     #[must_use]
     pub fn render(&self) -> String {
-        let mut page = String::new();
-        text::encode(&mut page, &self.0).expect("all values are representable");
+        let mut open_metrics = String::new();
+        text::encode_registry(&mut open_metrics, &self.registry).expect("all values are representable");
+        // The library writes OpenMetrics, which `promtool` and older scrapers do not read. The classic format differs
+        // only in that the comments use the full name of a counter.
+        let mut page = String::with_capacity(open_metrics.len());
+        for line in open_metrics.split_inclusive('\n') {
+            let name = line.strip_prefix("# ").and_then(|comment| comment.split(' ').nth(1));
+            match name.filter(|name| self.counters.contains(*name)) {
+                Some(name) => page += &line.replacen(name, &format!("{name}_total"), 1),
+                None => page += line,
+            }
+        }
         page
     }
 }
@@ -83,7 +115,7 @@ impl EncodeMetric for Family {
 
     fn metric_type(&self) -> MetricType {
         match self.0[0].1 {
-            Value::Counter(_) => MetricType::Counter,
+            Value::Counter(_) | Value::FloatCounter(_) => MetricType::Counter,
             Value::Gauge(_) | Value::FloatGauge(_) => MetricType::Gauge,
             Value::Histogram { .. } => MetricType::Histogram,
         }
@@ -94,6 +126,7 @@ impl Value {
     fn encode(&self, encoder: &mut MetricEncoder) -> fmt::Result {
         match self {
             Value::Counter(total) => encoder.encode_counter::<NoLabelSet, _, u64>(total, None),
+            Value::FloatCounter(total) => encoder.encode_counter::<NoLabelSet, _, u64>(total, None),
             Value::Gauge(value) => encoder.encode_gauge(value),
             Value::FloatGauge(value) => encoder.encode_gauge(value),
             Value::Histogram { sum, buckets } => {
@@ -109,9 +142,21 @@ impl Value {
 #[must_use]
 pub fn undocumented<'a>(page: &'a str, reference: &str) -> Vec<&'a str> {
     let metrics = page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
-    let is_missing = |(name, kind): &(&str, &str)| {
-        let suffix = if *kind == "counter" { "_total" } else { "" };
-        !reference.contains(&format!("| `{name}{suffix}` | {kind} |"))
-    };
+    let is_missing = |(name, kind): &(&str, &str)| !reference.contains(&format!("| `{name}` | {kind} |"));
     metrics.filter(is_missing).map(|(name, _)| name).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn comments_use_the_full_name_of_a_counter() {
+        let mut page = Page::default();
+        page.add("reads", "Number of reads", Value::Counter(2));
+        page.add("size", "Size", Value::Gauge(3));
+        let expected = "# HELP reads_total Number of reads.\n# TYPE reads_total counter\nreads_total 2\n\
+                        # HELP size Size.\n# TYPE size gauge\nsize 3\n";
+        assert_eq!(page.render(), expected);
+    }
 }

@@ -25,6 +25,12 @@ pub fn raise() {
     }
 }
 
+/// Gives normal priority to the calling thread and to the threads that it spawns afterwards.
+pub fn lower() {
+    // Giving up real-time priority needs no privilege.
+    let _ = schedule(libc::SCHED_OTHER, 0);
+}
+
 /// Runs `work` at normal priority, so that a long computation cannot starve the machine, and then raises the
 /// priority again.
 pub fn at_normal_priority<T>(work: impl FnOnce() -> T) -> T {

@@ -1,7 +1,7 @@
 //! Parsing and validation of `metad.toml`. `docs/reference/configuration.md` documents every key.
 
-use daemon::Address;
 use daemon::config::{self, ConfigError};
+use daemon::{Address, OptionalPort};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 pub use daemon::LogFormat;
 
 const YEAR_SECS: u64 = 365 * 86_400;
+/// The usual port of the dashboard.
+pub const WEB_PORT: u16 = 7443;
 
 /// The configuration of one metad.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -28,6 +30,15 @@ pub struct Config {
     /// Optional listen address for `/metrics` and `/healthz`. A port picked by the kernel is stored in
     /// `state_dir/metrics.addr`.
     pub metrics_address: Option<Address>,
+    /// HTTPS listen address for the dashboard, the HTTP API and `/metrics`. The default is [`WEB_PORT`] on the host
+    /// of `address`. A port picked by the kernel is stored in `state_dir/web.addr`.
+    pub web_address: OptionalPort,
+    /// PEM file with the dashboard's certificate chain. By default, the metad's own certificate is used.
+    pub web_certificate: Option<PathBuf>,
+    /// PEM file with the key of `web_certificate`.
+    pub web_key: Option<PathBuf>,
+    /// Further host names and IP addresses for the metad's own certificate.
+    pub certificate_names: Vec<String>,
     /// The validity of the daemons' certificates that this metad issues, in seconds, from 10 s to 100 years.
     pub certificate_lifetime_secs: u64,
     /// Interval between Raft heartbeats in milliseconds, from 20 to 5,000.
@@ -49,6 +60,10 @@ impl Default for Config {
             address: SocketAddr::from(([127, 0, 0, 1], 7400)).into(),
             advertise: None,
             metrics_address: None,
+            web_address: OptionalPort::Auto,
+            web_certificate: None,
+            web_key: None,
+            certificate_names: Vec::new(),
             certificate_lifetime_secs: YEAR_SECS,
             heartbeat_ms: 200,
             election_ms: 600,
@@ -105,8 +120,13 @@ impl Config {
                 return Err(format!("{key}: must be from {low} to {high}"));
             }
         }
+        if self.web_certificate.is_some() != self.web_key.is_some() {
+            return Err("web_key: must be set together with web_certificate".into());
+        }
         config::check_log_filter(&self.log)?;
         Ok(Config {
+            web_certificate: self.web_certificate.as_ref().map(|path| base.join(path)),
+            web_key: self.web_key.as_ref().map(|path| base.join(path)),
             state_dir: base.join(&self.state_dir),
             admin_socket: base.join(&self.admin_socket),
             ..self
@@ -155,6 +175,8 @@ mod tests {
             ("id = 1\nheartbeat_ms = 1", "heartbeat_ms: must be from 20 to 5000"),
             ("id = 1\nelection_ms = 200", "election_ms: must be from 400 to 60000"),
             ("id = 1\nlog = 'a=b=c'", "log: invalid log filter"),
+            ("web_certificate = 'a.pem'", "web_key: must be set together"),
+            ("web_address = 'no'", "\"auto\" or \"off\""),
             ("id = 'x'", "invalid type"),
         ] {
             let e = parse(text).unwrap_err();

@@ -248,7 +248,7 @@ impl Task {
                     tracing::error!(error = %e, "cannot decode a committed command, so Raft will stop; upgrade this metad");
                 }
                 let mut changes = outcomes.iter().flatten().flat_map(|(_, changes)| changes);
-                if changes.any(|change| matches!(change.table, Table::Access | Table::Nodes)) {
+                if changes.any(|change| matches!(change.table, Table::Access | Table::Nodes | Table::Web)) {
                     self.publish_roster();
                 }
                 let _ = done.send(outcomes);

@@ -4,9 +4,10 @@
 //! the start, and runs the `Metad` as soon as there is a credential.
 
 use crate::access::gate::{self, METAD_PATH};
-use crate::access::upstream::redirect_in;
-use crate::config::Config;
+use crate::access::upstream::{Advertised, redirect_in};
+use crate::config::{Config, WEB_PORT};
 use crate::metrics;
+use crate::monitoring::web::{OwnCertificate, Site, Web};
 use crate::raft::types::{Metrics, Raft};
 use crate::rpc::dry_run::WithDryRuns;
 use crate::rpc::local::LocalRpc;
@@ -20,7 +21,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::Uri;
 use axum::response::Response;
-use daemon::Address;
+use daemon::{Address, OptionalPort};
 use pki::Credential;
 use std::fs::Permissions;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -50,6 +51,7 @@ pub struct Host {
     socket: UnixListener,
     listener: TcpListener,
     metrics: Option<TcpListener>,
+    site: Option<Site>,
     // Declared last so that the directory's lock is released after everything else is dropped.
     _state_dir: StateDir,
 }
@@ -70,7 +72,8 @@ impl Host {
             Some(a) => Some(bind(&dir, "metrics.addr", a).await?),
             None => None,
         };
-        let (local, started) = LocalRpc::new(config, &address);
+        let site = open_site(&dir, config).await?;
+        let (local, started) = LocalRpc::new(config, advertised(config, &address, site.as_ref())?);
         match Credential::load(&dir.path().join(CREDENTIAL_FILE))? {
             Some(credential) => local.start(credential).await?,
             None if dir.path().join(DATABASE_FILE).exists() => bail!(
@@ -82,7 +85,7 @@ impl Host {
         }
         let socket = bind_socket(&config.admin_socket)
             .with_context(|| format!("cannot listen on {}", config.admin_socket.display()))?;
-        Ok(Host { address, local, started, socket, listener, metrics, _state_dir: dir })
+        Ok(Host { address, local, started, socket, listener, metrics, site, _state_dir: dir })
     }
 
     /// Returns a function that yields the Raft instance once this metad is enrolled.
@@ -117,7 +120,12 @@ impl Host {
         let result = loop {
             tokio::select! {
                 biased;
-                Some(metad) = self.started.recv() => break metad.serve(self.listener, stop).await,
+                Some(metad) = self.started.recv() => {
+                    let web = Web::start(self.local.config(), metad.running().members, self.site)?;
+                    let result = metad.serve(self.listener, stop).await;
+                    web.stop().await;
+                    break result;
+                }
                 () = &mut stop => break Ok(()),
                 () = watchdog.tick() => daemon::notify_alive(),
                 // Without a certificate there is nothing to offer, and a client should not have to wait.
@@ -131,6 +139,42 @@ impl Host {
         let _ = std::fs::remove_file(&self.local.config().admin_socket);
         result
     }
+}
+
+/// Binds the dashboard's port. If that was not configured and is taken, metad runs without a dashboard, because an
+/// upgrade must not keep it from starting.
+async fn open_site(dir: &StateDir, config: &Config) -> anyhow::Result<Option<Site>> {
+    let Some(address) = config.web_address.address(&config.address, WEB_PORT) else { return Ok(None) };
+    let certificate = OwnCertificate::load(config)?;
+    let is_automatic = config.web_address == OptionalPort::Auto;
+    match bind_within(dir, "web.addr", &address, if is_automatic { Duration::ZERO } else { BIND_WAIT }).await
+    {
+        Ok(listener) => Ok(Some(Site { listener: listener.into_std()?, certificate })),
+        Err(error) if is_automatic => {
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "the dashboard is off; set web_address to a free port"
+            );
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns the names of a metad that others reach at `address`.
+fn advertised(config: &Config, address: &str, site: Option<&Site>) -> anyhow::Result<Advertised> {
+    let main = address.parse::<Address>().unwrap_or_else(|_| config.address.clone());
+    let web = match &config.web_address {
+        OptionalPort::At(web) if !web.is_wildcard() => web,
+        _ => &main,
+    };
+    let dashboard = match site {
+        Some(site) => format!("https://{}", web.with_port(site.listener.local_addr()?.port())),
+        None => String::new(),
+    };
+    let hosts = [main.host().to_owned(), web.host().to_owned()].into_iter().chain(daemon::host_name());
+    let hosts = hosts.chain(config.certificate_names.iter().cloned()).collect();
+    Ok(Advertised { address: address.into(), dashboard, hosts })
 }
 
 /// Returns the router of the local socket.
@@ -152,6 +196,9 @@ async fn route(local: &LocalRpc, own: &axum::Router, mut request: Request) -> Re
         Some(uid) if uid == rustix::process::geteuid().as_raw() => format!("uid{uid}"),
         _ => return Err(Status::permission_denied("only root and metad's own user may use this socket")),
     };
+    // The dashboard names the token for which it acts. Any client of this socket is an administrator already.
+    let token = request.headers().get(api::tokens::CALLER_HEADER).and_then(|name| name.to_str().ok());
+    let account = token.map_or(account, |name| format!("token/{name:.64}"));
     let caller = format!("{account}@{}", local.host_name());
     if request.uri().path() == METAD_PATH {
         *request.uri_mut() = Uri::from_static("/blockd.v1.LocalService/Metad");
@@ -184,8 +231,18 @@ fn bind_socket(path: &Path) -> std::io::Result<UnixListener> {
 
 /// Binds `configured` and records the address in `file`. With port 0, the previously recorded port is reused.
 async fn bind(dir: &StateDir, file: &str, configured: &Address) -> anyhow::Result<TcpListener> {
+    bind_within(dir, file, configured, BIND_WAIT).await
+}
+
+/// Like [`bind`], but waits only for `wait` if the address is in use.
+async fn bind_within(
+    dir: &StateDir,
+    file: &str,
+    configured: &Address,
+    wait: Duration,
+) -> anyhow::Result<TcpListener> {
     let address = dir.address(file, configured.resolve()?)?;
-    let deadline = Instant::now() + BIND_WAIT;
+    let deadline = Instant::now() + wait;
     let listener = loop {
         match TcpListener::bind(address).await {
             Ok(listener) => break listener,

@@ -29,6 +29,7 @@ pub mod config;
 mod driver;
 pub mod host;
 mod metrics;
+mod monitoring;
 pub mod raft;
 mod rpc;
 mod server;

@@ -31,10 +31,17 @@ fn health(raft: &Metrics) -> (StatusCode, String) {
 }
 
 fn render(raft: &Metrics) -> String {
+    let mut page = Page::default();
+    add(&mut page, raft);
+    page.render()
+}
+
+/// Adds the metrics of Raft and of the process.
+pub fn add(page: &mut Page, raft: &Metrics) {
     let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
     let is_leader = raft.current_leader == Some(raft.id);
     let members = raft.membership_config.membership().nodes().count();
-    let mut page = Page::default();
+    page.add_process("metad", crate::VERSION);
     for (name, help, value) in [
         ("metad_is_leader", "1 if this metad is the Raft leader", is_leader.into()),
         ("metad_has_leader", "1 if this metad knows a leader", raft.current_leader.is_some().into()),
@@ -51,7 +58,6 @@ fn render(raft: &Metrics) -> String {
         let age = Value::FloatGauge(Duration::from_millis(millis).as_secs_f64());
         page.add("metad_raft_quorum_ack_age_seconds", "Time since a quorum acknowledged the leader", age);
     }
-    page.render()
 }
 
 #[cfg(test)]

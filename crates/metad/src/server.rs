@@ -3,9 +3,10 @@
 use crate::access::gate::Gate;
 use crate::access::issuer::Issuer;
 use crate::access::port;
-use crate::access::upstream::Upstream;
+use crate::access::upstream::{Advertised, Upstream};
 use crate::config::Config;
 use crate::driver::Driver;
+use crate::monitoring::Observer;
 use crate::raft::database::Db;
 use crate::raft::election::Elections;
 use crate::raft::network::{Network, Transport};
@@ -29,6 +30,7 @@ use api::v1::node_service_server::NodeServiceServer;
 use api::v1::raft_service_server::RaftServiceServer;
 use meta::MetaState;
 use pki::Tls;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -67,13 +69,13 @@ pub struct Running {
 }
 
 impl Metad {
-    /// Loads the state and starts Raft. The caller has locked the state directory, and listens on the advertised
-    /// `address`.
+    /// Loads the state and starts Raft. The caller has locked the state directory, and listens on the
+    /// addresses in `own`.
     ///
     /// # Errors
     /// Fails if the database is unreadable.
-    pub async fn start(config: &Config, id: MetadId, address: &str, tls: Tls) -> anyhow::Result<Metad> {
-        let (dir, address) = (&config.state_dir, address.to_owned());
+    pub async fn start(config: &Config, id: MetadId, own: Advertised, tls: Tls) -> anyhow::Result<Metad> {
+        let (dir, address) = (&config.state_dir, own.address.clone());
         let snapshots = Snapshots::open(&dir.join("snapshots"))?;
         let path = dir.join(DATABASE_FILE);
         let (db, state) = tokio::task::spawn_blocking(move || {
@@ -101,8 +103,9 @@ impl Metad {
         tokio::spawn(elections.clone().run());
         let timeout = Duration::from_millis(3 * config.election_ms);
         let leadership = Leadership::new(raft.clone(), transport.clone(), elections.clone(), timeout);
-        let follow = tokio::spawn(leadership.clone().follow(driver.clone())).abort_handle();
-        let upstream = Upstream::open(transport.clone(), leadership.clone(), dir, &address)?;
+        let observer = Arc::<Observer>::default();
+        let follow = tokio::spawn(leadership.clone().follow(driver.clone(), observer.clone())).abort_handle();
+        let upstream = Upstream::open(transport.clone(), leadership.clone(), dir, own.clone())?;
         let lifetime = config.certificate_lifetime();
         let renewal = tokio::spawn(upstream.clone().keep_renewed(driver.clone(), lifetime)).abort_handle();
         let members = Members {
@@ -111,11 +114,13 @@ impl Metad {
             upstream,
             id,
             address: address.clone(),
+            dashboard: own.dashboard,
+            observer: observer.clone(),
             raft: raft.clone(),
             leadership: leadership.clone(),
             transport: transport.clone(),
             peer_timeout: timeout,
-            changing: std::sync::Arc::default(),
+            changing: Arc::default(),
         };
         let backups = Backups {
             id,
@@ -129,7 +134,7 @@ impl Metad {
         let admin = Metad::routes(&driver, &members, &backups, nbd_addresses.clone());
         Ok(Metad {
             running: Running { driver: driver.clone(), members, backups, admin },
-            node: NodeRpc { driver, leadership, nbd_addresses },
+            node: NodeRpc { driver, leadership, nbd_addresses, observer },
             peers: RaftRpc::new(transport, elections.clone(), raft.clone(), snapshots),
             elections,
             follow,
@@ -170,12 +175,13 @@ impl Metad {
         tokio::spawn(crate::watchdog::feed(self.node.driver.clone(), self.raft.clone()));
         tokio::spawn(crate::versions::run(self.running.members.clone()));
         let (drained, drain) = tokio::sync::oneshot::channel();
-        let (follow, driver) = (self.follow, self.node.driver.clone());
+        let (follow, driver, observer) = (self.follow, self.node.driver.clone(), self.node.observer.clone());
         let stop = async move {
             stop.await;
             // Heartbeats no longer arrive from here on. A driver that went on leading would mark every node down.
             follow.abort();
             driver.set_leader(false);
+            observer.examinations.close();
             self.elections.hand_over().await;
             let _ = drained.send(());
         };

@@ -80,7 +80,7 @@ impl Authority {
 
     /// Issues a certificate for `public_key`, a `SubjectPublicKeyInfo` in DER encoding.
     ///
-    /// `hosts` are the holder's host names and IP addresses, without ports. Only NBD clients check them.
+    /// `hosts` are the holder's host names and IP addresses, without ports. Only NBD and HTTPS clients check them.
     ///
     /// # Errors
     /// Fails if the public key is invalid, or if a name is not ASCII.

@@ -105,6 +105,13 @@ impl Certificate {
         self.expires
     }
 
+    /// Returns the same as [`Certificate::expires`], in Unix milliseconds.
+    pub fn expires_ms(&self) -> u64 {
+        self.expires
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .map_or(0, |since| since.as_secs().saturating_mul(1000))
+    }
+
     /// Returns the digest of the whole certificate, as `openssl x509 -fingerprint -sha256` computes it.
     pub fn fingerprint(&self) -> Fingerprint {
         Fingerprint::of(&self.der)

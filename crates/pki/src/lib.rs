@@ -21,8 +21,8 @@ pub use certificate::{Certificate, Fingerprint, key_id};
 pub use credential::Credential;
 pub use identity::{Identity, Subject};
 pub use rustls;
-pub use tls::{Tls, peer, pinned_client, server_name};
-pub use token::{Secret, Token};
+pub use tls::{Tls, peer, pinned_client, server_name, web_server_from_pem};
+pub use token::{Secret, Token, api_token_hash, generate_api_token};
 
 /// The reason why a key, certificate, credential or token cannot be created or used.
 #[derive(Debug, thiserror::Error)]

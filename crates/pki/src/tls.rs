@@ -7,7 +7,8 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::aws_lc_rs::{cipher_suite, default_provider};
 use rustls::crypto::{CryptoProvider, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
     CertificateError, ClientConfig, CommonState, ConfigBuilder, DigitallySignedStruct, RootCertStore,
@@ -35,6 +36,7 @@ struct Configs {
     client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
     open_server: Arc<ServerConfig>,
+    web_server: Arc<ServerConfig>,
 }
 
 impl Tls {
@@ -75,6 +77,11 @@ impl Tls {
         self.current().open_server.clone()
     }
 
+    /// Returns the configuration for an HTTPS server, which does not ask for a client certificate.
+    pub fn web_server(&self) -> Arc<ServerConfig> {
+        self.current().web_server.clone()
+    }
+
     fn current(&self) -> Arc<Configs> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -102,11 +109,36 @@ impl Configs {
             Ok::<_, Error>(Arc::new(config))
         };
         let (server, open_server) = (server(false)?, server(true)?);
+        let web_server = web_server(chain.clone(), key())?;
         let client = client_builder(Trust::Authorities(roots)).with_client_auth_cert(chain, key());
         let mut client = client.map_err(invalid("credential"))?;
         client.resumption = Resumption::disabled();
-        Ok(Arc::new(Configs { credential, client: Arc::new(client), server, open_server }))
+        Ok(Arc::new(Configs { credential, client: Arc::new(client), server, open_server, web_server }))
     }
+}
+
+fn web_server(
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> Result<Arc<ServerConfig>, Error> {
+    let mut config = ServerConfig::builder_with_provider(PROVIDER.clone())
+        .with_safe_default_protocol_versions()
+        .expect("the provider supports TLS 1.3")
+        .with_no_client_auth()
+        .with_single_cert(chain, key)
+        .map_err(invalid("certificate or key"))?;
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    Ok(Arc::new(config))
+}
+
+/// Like [`Tls::web_server`], but for a certificate of any authority. `chain` starts with the server's certificate.
+///
+/// # Errors
+/// Fails if either text is not valid PEM, or if the key does not belong to the certificate.
+pub fn web_server_from_pem(chain: &[u8], key: &[u8]) -> Result<Arc<ServerConfig>, Error> {
+    let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<_, _>>();
+    let key = PrivateKeyDer::from_pem_slice(key).map_err(invalid("private key"))?;
+    web_server(chain.map_err(invalid("certificate"))?, key)
 }
 
 /// Returns the configuration with which a joining host connects. It presents no certificate, and accepts only

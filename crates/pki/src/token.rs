@@ -1,4 +1,4 @@
-//! Join tokens.
+//! Join tokens and API tokens.
 
 use crate::{Error, Fingerprint, invalid};
 use base64::Engine;
@@ -11,6 +11,25 @@ use std::str::FromStr;
 const PREFIX: &str = "blockd1-";
 /// The number of digest bytes that are appended to detect a token that was copied incompletely.
 const CHECK_BYTES: usize = 4;
+
+/// The start of every API token, by which secret scanners can recognize one.
+const API_PREFIX: &str = "blockd-api-";
+/// The number of hexadecimal digits that follow [`API_PREFIX`].
+const API_DIGITS: usize = 32;
+
+/// Generates the text of an API token, which contains 128 random bits.
+///
+/// # Panics
+/// Panics if the system has no source of randomness.
+pub fn generate_api_token() -> String {
+    format!("{API_PREFIX}{:032x}", u128::from_be_bytes(Secret::generate().0))
+}
+
+/// Returns the digest by which metad knows an API token, or `None` if `text` does not have the form of one.
+pub fn api_token_hash(text: &str) -> Option<Fingerprint> {
+    let digits = text.trim().strip_prefix(API_PREFIX)?;
+    (digits.len() == API_DIGITS).then(|| Fingerprint::of(text.trim().as_bytes()))
+}
 
 /// The secret of a join token. metad stores only its [hash](Secret::hash).
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

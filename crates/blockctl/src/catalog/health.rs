@@ -4,6 +4,11 @@ use super::Entry;
 
 /// All health codes, in alphabetical order.
 pub const HEALTH: &[Entry] = entries! {
+    /// A blockd renews its certificate after a third of its lifetime, and this one has been unable to. Once the
+    /// certificate has expired, the node can reach neither metad nor its peers. The node's log gives the reason,
+    /// which is often a full or read-only `state_dir`. `blockctl doctor` also checks the users' certificates.
+    CERTIFICATE_EXPIRING "A node's certificate expires soon"
+
     /// The leader's clock differs from that of most nodes by more than a minute. Correct it, for
     /// example with NTP. Until then, policies neither create nor delete snapshots. Everything else
     /// works normally.
@@ -33,6 +38,10 @@ pub const HEALTH: &[Entry] = entries! {
     /// drive, and the node's log and kernel log give the reason.
     DRIVE_DOWN "Drive has failed"
 
+    /// The device's own SMART assessment predicts a failure. It still works, so retire it now: add a
+    /// replacement with `blockctl drive add`, and run `blockctl drive drain DRIVE` and `blockctl drive remove DRIVE`.
+    DRIVE_FAILING "Drive predicts its own failure"
+
     /// Usage is above `full_percent` (default 95). The remaining space is reserved for resync and
     /// repair. On volumes with a replica on this drive, writes that need new space fail with ENOSPC.
     /// Reads, overwrites, discards and deletions still work.
@@ -47,6 +56,10 @@ pub const HEALTH: &[Entry] = entries! {
     /// `blockctl drive remove` on this one, and add it again with `blockctl drive add --force=REASON`.
     /// The guide "Nodes and drives" also describes a way without a spare drive.
     DRIVE_GROWN "Drive does not use all of its device"
+
+    /// The device's count of unrecoverable media errors has risen in the last 24 hours. Affected blocks are
+    /// repaired from other replicas. If the count keeps rising, retire the drive with `blockctl drive drain DRIVE`.
+    DRIVE_MEDIA_ERRORS "Drive has new media errors"
 
     /// Usage is above `critical_percent` (default 90). At `full_percent`, writes that need new space
     /// start to fail. Free space or add drives now.
@@ -65,6 +78,10 @@ pub const HEALTH: &[Entry] = entries! {
     /// add drives.
     DRIVE_USAGE_HIGH "Drive is filling up"
 
+    /// The device has used 90 % or more of its rated write endurance. Drives that were bought together wear out
+    /// together, so replace them one at a time before they fail.
+    DRIVE_WEARING_OUT "Drive is wearing out"
+
     /// The metad is missing much of the Raft log. It catches up automatically. Until then, it does not
     /// count as able to take over from the leader.
     METAD_BEHIND "metad is lagging"
@@ -77,6 +94,11 @@ pub const HEALTH: &[Entry] = entries! {
     /// `blockctl cluster join`. With `--witness`, a small machine without drives is enough. If `cluster status`
     /// lists a standby, the leader cannot connect to it, or the setting `auto_voters` is off.
     METAD_FEW "Too few metads"
+
+    /// The dashboard and the webhook report this when their metad cannot reach a leader. Attached volumes keep
+    /// working, but nothing can be attached or changed, and a further failure blocks I/O. Start the metads that are
+    /// down, or repair the network between them. `blockctl doctor` names them.
+    METAD_NO_QUORUM "The metads have no leader"
 
     /// The node was stopped, has sent no heartbeat for `node_dead` (default 2 seconds), or can reach
     /// fewer than half of its peers. After `down_out` (default 10 minutes), its replicas are rebuilt on

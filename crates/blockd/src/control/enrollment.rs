@@ -139,6 +139,7 @@ async fn renew(member: &Member, hosts: &Hosts) -> anyhow::Result<()> {
         Attempt::NoToken => {}
     }
     let request = RenewRequest {
+        dashboard: String::new(),
         current: Some(Certificates::of(&old)),
         hosts: hosts.current(),
         address: String::new(),

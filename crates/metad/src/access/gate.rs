@@ -75,6 +75,11 @@ pub fn is_local() -> bool {
     ORIGIN.try_with(|origin| origin.local).unwrap_or(false)
 }
 
+/// Returns whether the current request comes from an administrator or from another metad.
+pub fn is_privileged(roster: &Roster) -> bool {
+    is_local() || peer().is_ok_and(|peer| Need::Admin.check(&peer.subject, roster).is_ok())
+}
+
 /// Returns the TLS client of the current request.
 pub fn peer() -> Result<Arc<Peer>, Status> {
     ORIGIN.try_with(|origin| origin.peer.clone()).ok().flatten().ok_or_else(anonymous)
@@ -236,7 +241,7 @@ impl Gate {
         let account = request.headers().get(CALLER_HEADER).and_then(|value| value.to_str().ok());
         let name = match (&peer.subject, account) {
             (Subject::Metad(id), Some(account)) if matches!(need, Need::Admin | Need::Provisioner) => {
-                format!("{account:.32}@{}", roster.access.metads()[id].name)
+                format!("{account:.80}@{}", roster.access.metads()[id].name)
             }
             (Subject::Node(id), _) if roster.nodes.contains_key(id) => format!("node/{}", roster.nodes[id].0),
             (subject, _) => subject.to_string(),

@@ -18,7 +18,7 @@ use proto::{ClusterId, NodeId, ProcessNumber};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 use tonic::{Request, Response, Status};
 
 const TOKEN_TTL_DEFAULT_MS: u64 = 60 * 60_000;
@@ -27,8 +27,18 @@ const TTL_MAX_MS: u64 = 36_500 * 24 * 60 * 60_000;
 /// The number of host names in a node's certificate.
 const HOSTS_MAX: usize = 32;
 
-/// The authorities that each daemon last reported.
-type Reports = BTreeMap<Subject, Vec<Vec<u8>>>;
+/// A metad counts as down if it has not called `Renew` for this long.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The contents of a daemon's latest `Renew` call.
+struct Report {
+    at: Instant,
+    authorities: Vec<Vec<u8>>,
+    expires_ms: u64,
+    dashboard: String,
+}
+
+type Reports = BTreeMap<Subject, Report>;
 
 /// Issues certificates and changes who has access. Clones share their state.
 #[derive(Clone)]
@@ -36,7 +46,7 @@ pub struct Issuer {
     driver: Driver,
     leadership: Leadership,
     /// The validity of a daemon's certificate.
-    lifetime: Duration,
+    pub lifetime: Duration,
     reports: Arc<Mutex<Reports>>,
 }
 
@@ -82,12 +92,29 @@ impl Issuer {
     }
 
     pub async fn list_metads(&self) -> Result<v1::Metads, Status> {
-        let (roster, voters) = (self.roster().await?, self.voters());
+        Ok(v1::Metads { metads: self.enrolled(&*self.roster().await?) })
+    }
+
+    /// Returns the voters and the standbys.
+    pub fn enrolled(&self, roster: &Roster) -> Vec<v1::EnrolledMetad> {
+        let voters = self.voters();
         let metads = roster.access.metads().iter().map(|(&id, metad)| {
             let voter = voters.iter().any(|voter| voter.id == id);
             v1::EnrolledMetad { id, name: metad.name.clone(), address: metad.address.clone(), voter }
         });
-        Ok(v1::Metads { metads: metads.collect() })
+        metads.collect()
+    }
+
+    /// Adds the contents of a metad's latest `Renew` call.
+    pub fn sample_of(&self, metad: v1::EnrolledMetad) -> v1::MetadSample {
+        let reports = self.reports();
+        let report = reports.get(&Subject::Metad(metad.id));
+        v1::MetadSample {
+            metad: Some(metad),
+            up: report.is_some_and(|report| report.at.elapsed() < CONTACT_TIMEOUT),
+            dashboard: report.map(|report| report.dashboard.clone()).unwrap_or_default(),
+            certificate_expires_ms: report.map_or(0, |report| report.expires_ms),
+        }
     }
 
     pub async fn create_token(&self, request: v1::TokenRequest) -> Result<v1::TokenResponse, Status> {
@@ -156,15 +183,16 @@ impl Issuer {
         let nodes = roster.nodes.iter().filter(|(_, (_, key))| *key != 0);
         let daemons = metads.chain(nodes.map(|(id, (name, _))| (Subject::Node(*id), format!("node {name}"))));
         let reports = self.reports();
-        let behind =
-            daemons.filter(|(daemon, _)| reports.get(daemon) != Some(&expected)).map(|(_, name)| name);
+        let behind = daemons
+            .filter(|(daemon, _)| reports.get(daemon).is_none_or(|report| report.authorities != expected))
+            .map(|(_, name)| name);
         let fingerprint = roster.newest()?.certificate.fingerprint().to_string();
         Ok(v1::RotateCaResponse { behind: behind.collect(), fingerprint })
     }
 }
 
 /// Returns the valid host names and IP addresses among `hosts`, in the form in which a certificate yields them.
-fn normalize(hosts: &[String]) -> BTreeSet<String> {
+pub fn normalize(hosts: &[String]) -> BTreeSet<String> {
     let is_name = |host: &str| {
         (1..=253).contains(&host.len())
             && host.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_.".contains(&c))
@@ -220,7 +248,7 @@ impl EnrollmentService for Issuer {
                 return Err(super::refuse(1108, proto::exit::PRECONDITION, [&message, &cause, fix]));
             }
         }
-        let hosts = Vec::from_iter(normalize(if request.metad { &[] } else { &request.hosts }));
+        let hosts = Vec::from_iter(normalize(&request.hosts));
         let expires = SystemTime::now() + self.lifetime;
         // A key that cannot be certified must not use the token up.
         roster.issue(Subject::Metad(0), &request.public_key, &hosts, expires)?;
@@ -238,18 +266,19 @@ impl EnrollmentService for Issuer {
         let (request, peer) = (request.into_inner(), gate::peer()?);
         self.leadership.check()?;
         let roster = self.driver.roster();
-        let mut hosts = normalize(&request.hosts);
+        let hosts = normalize(&request.hosts);
         if let Subject::Metad(id) = peer.subject {
-            hosts.clear();
             let moved = roster.access.metads().get(&id).is_some_and(|row| row.address != request.address);
             if moved && daemon::config::is_endpoint(&request.address) {
                 self.apply(&[], AccessOp::MetadMove { id, address: request.address }).await?;
             }
         }
         let current = request.current.unwrap_or_default();
-        self.reports().insert(peer.subject.clone(), current.authorities.clone());
         let old = Certificate::from_der(&current.certificate)
             .map_err(|e| Status::invalid_argument(e.to_string()))?;
+        let (authorities, dashboard) = (current.authorities.clone(), request.dashboard);
+        let report = Report { at: Instant::now(), authorities, expires_ms: old.expires_ms(), dashboard };
+        self.reports().insert(peer.subject.clone(), report);
         let steady =
             self.driver.read(|state| state.is_clock_steady(wall_ms())).await.map_err(shutting_down)?;
         let (now, signing) = (SystemTime::now(), roster.signing()?);

@@ -4,6 +4,7 @@
 //! for the driver nor misses a revocation that its caller has seen completed.
 
 use meta::MetaState;
+use meta::access::web::Web;
 use meta::access::{Access, StoredAuthority};
 use pki::{Authority, Certificate, Identity, Key, Subject};
 use proto::{ClusterId, NodeId};
@@ -26,6 +27,7 @@ pub enum Standing {
 #[derive(Default)]
 pub struct Roster {
     pub access: Access,
+    pub web: Web,
     /// The name and the key ID of each node.
     pub nodes: BTreeMap<NodeId, (String, u128)>,
     pub cluster: Option<ClusterId>,
@@ -52,6 +54,7 @@ impl Roster {
         authorities.sort_by_key(|authority| Some(*authority) != access.signing_authority());
         Roster {
             access: access.clone(),
+            web: state.web().clone(),
             nodes: state.nodes().iter().map(|(id, node)| (*id, (node.name.clone(), node.identity))).collect(),
             cluster: state.header().cluster.as_ref().map(|cluster| cluster.id),
             lost_nodes: state.recovery().iter().flat_map(|r| &r.lost_ids).map(|lost| lost.nodes).collect(),

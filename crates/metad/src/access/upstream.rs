@@ -3,6 +3,7 @@
 //! A standby has no Raft state from which to learn the voters, so their addresses are kept in a file.
 
 use super::gate::CALLER_HEADER;
+use super::issuer::normalize;
 use super::roster::{Roster, Standing};
 use crate::driver::Driver;
 use crate::raft::network::Transport;
@@ -40,14 +41,24 @@ struct Known {
     channels: HashMap<String, Channel>,
 }
 
+/// The names by which others know this metad.
+#[derive(Clone)]
+pub struct Advertised {
+    /// The gRPC address, as `host:port`.
+    pub address: String,
+    /// The URL of the dashboard. Empty if there is none.
+    pub dashboard: String,
+    /// The host names and IP addresses for its certificate, which the dashboard presents to browsers.
+    pub hosts: Vec<String>,
+}
+
 /// Finds and calls the leader. Clones share their state.
 #[derive(Clone)]
 pub struct Upstream {
     transport: Transport,
     leadership: Leadership,
     state_dir: PathBuf,
-    /// This metad's advertised address.
-    address: String,
+    own: Advertised,
     known: Arc<Mutex<Known>>,
 }
 
@@ -58,9 +69,15 @@ pub fn store_voters(dir: &Path, voters: &[MetadMember]) -> io::Result<()> {
 }
 
 /// Issues the credential of metad `id`, whose own state holds the authority.
-pub fn issue_own(roster: &Roster, id: MetadId, key: &Key, lifetime: Duration) -> Result<Credential, Status> {
-    let certificates =
-        roster.issue(Subject::Metad(id), &key.public_key(), &[], SystemTime::now() + lifetime)?;
+pub fn issue_own(
+    roster: &Roster,
+    id: MetadId,
+    key: &Key,
+    hosts: &[String],
+    lifetime: Duration,
+) -> Result<Credential, Status> {
+    let (hosts, expires) = (Vec::from_iter(normalize(hosts)), SystemTime::now() + lifetime);
+    let certificates = roster.issue(Subject::Metad(id), &key.public_key(), &hosts, expires)?;
     certificates.with_key(key.clone()).map_err(internal)
 }
 
@@ -74,13 +91,13 @@ impl Upstream {
         transport: Transport,
         leadership: Leadership,
         dir: &Path,
-        address: &str,
+        own: Advertised,
     ) -> io::Result<Upstream> {
         let text = daemon::files::read_optional(&dir.join(VOTERS_FILE))?.unwrap_or_default();
         let lines = text.lines().filter_map(|line| line.split_once(' '));
         let voters = lines.filter_map(|(id, address)| Some((id.parse().ok()?, address.into()))).collect();
         let known = Arc::new(Mutex::new(Known { voters, ..Known::default() }));
-        Ok(Upstream { transport, leadership, state_dir: dir.into(), address: address.into(), known })
+        Ok(Upstream { transport, leadership, state_dir: dir.into(), own, known })
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
@@ -191,7 +208,8 @@ impl Upstream {
     pub async fn renew(&self) -> Result<(), Status> {
         let credential = self.transport.tls.credential();
         let current = Some(Certificates::of(&credential));
-        let request = RenewRequest { current, hosts: Vec::new(), address: self.address.clone() };
+        let Advertised { address, dashboard, hosts } = self.own.clone();
+        let request = RenewRequest { current, hosts, address, dashboard };
         let call = self.call(|channel| {
             let request = request.clone();
             async move { EnrollmentServiceClient::new(channel).renew(request).await }
@@ -233,7 +251,8 @@ impl Upstream {
             return Err("it has expired. Check the clock, or run: blockctl cluster join TOKEN".into());
         }
         tracing::warn!("this metad's certificate has expired; issuing a new one");
-        let credential = issue_own(roster, id, old.key(), lifetime).map_err(|s| s.message().to_owned())?;
+        let credential = issue_own(roster, id, old.key(), &self.own.hosts, lifetime)
+            .map_err(|s| s.message().to_owned())?;
         self.install(credential).await.map_err(|status| status.message().to_owned())
     }
 }

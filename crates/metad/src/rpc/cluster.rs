@@ -16,10 +16,12 @@ use super::space;
 use super::stale;
 use crate::access::gate;
 use crate::driver::Driver;
+use crate::monitoring::settings;
 use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, Done, ErrorDetail};
 use daemon::wall_ms;
 use meta::access::AccessOp;
+use meta::access::web::WebOp;
 use meta::admin::ShrinkOptions;
 use meta::provisioning::Action;
 use meta::view::StopImpactView;
@@ -194,8 +196,8 @@ impl ClusterRpc {
 
 #[tonic::async_trait]
 impl ClusterService for ClusterRpc {
-    async fn metad(&self, _: Request<v1::MetadRequest>) -> RpcResult<v1::MetadInfo> {
-        Ok(Response::new(self.members.show()))
+    async fn metad(&self, request: Request<v1::MetadRequest>) -> RpcResult<v1::MetadInfo> {
+        Ok(Response::new(self.members.describe(request.into_inner().with_log)))
     }
 
     async fn token(&self, request: Request<v1::TokenRequest>) -> RpcResult<v1::TokenResponse> {
@@ -284,10 +286,7 @@ impl ClusterService for ClusterRpc {
     async fn status(&self, _: Request<v1::StatusRequest>) -> RpcResult<v1::ClusterStatus> {
         match self.execute(&[], AdminRequest::ClusterStatus).await? {
             AdminResponse::Cluster(view) => {
-                let metads = self.members.health(wall_ms());
-                let status = convert::status(*view, self.members.show(), metads);
-                let metads = self.members.issuer.list_metads().await?.metads;
-                Ok(Response::new(v1::ClusterStatus { metads, ..status }))
+                Ok(Response::new(self.members.observer.status(&self.members, *view)))
             }
             other => Err(unexpected(&other)),
         }
@@ -313,6 +312,48 @@ impl ClusterService for ClusterRpc {
             }
             other => Err(unexpected(&other)),
         }
+    }
+
+    async fn sample(&self, _: Request<v1::SampleRequest>) -> RpcResult<v1::ClusterSample> {
+        self.members.observer.sample(&self.members).await.map(Response::new)
+    }
+
+    async fn examine(&self, request: Request<v1::ExamineRequest>) -> RpcResult<v1::Examination> {
+        self.leadership.check()?;
+        // A node that counts as down may only be cut off from its peers, and can then explain why.
+        let nodes = Vec::from_iter(self.driver.roster().nodes.keys().copied());
+        let (id, examinations) =
+            (daemon::random_u64().map_err(super::internal)?, &self.members.observer.examinations);
+        Ok(Response::new(examinations.examine(id, &nodes, request.into_inner()).await))
+    }
+
+    async fn create_api_token(&self, request: Request<v1::CreateApiTokenRequest>) -> RpcResult<v1::ApiToken> {
+        settings::create_token(&self.members, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list_api_tokens(&self, _: Request<v1::ListApiTokensRequest>) -> RpcResult<v1::ApiTokens> {
+        settings::list_tokens(&self.members).await.map(Response::new)
+    }
+
+    async fn revoke_api_token(&self, request: Request<v1::RevokeApiTokenRequest>) -> RpcResult<Done> {
+        let v1::RevokeApiTokenRequest { name, request_id } = request.into_inner();
+        self.perform(&request_id, AdminRequest::Access(AccessOp::Web(WebOp::TokenRevoke { name }))).await
+    }
+
+    async fn check_api_token(
+        &self,
+        request: Request<v1::CheckApiTokenRequest>,
+    ) -> RpcResult<v1::CheckApiTokenResponse> {
+        self.leadership.check()?;
+        Ok(Response::new(settings::check_token(&self.driver.roster(), &request.into_inner().hash)))
+    }
+
+    async fn set_webhook(&self, request: Request<v1::SetWebhookRequest>) -> RpcResult<Done> {
+        settings::set_webhook(&self.members, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn show_webhook(&self, request: Request<v1::ShowWebhookRequest>) -> RpcResult<v1::Webhook> {
+        settings::show_webhook(&self.members, request.into_inner().test).await.map(Response::new)
     }
 
     async fn list_nodes(&self, _: Request<v1::ListNodesRequest>) -> RpcResult<v1::Nodes> {
@@ -461,8 +502,15 @@ impl ClusterService for ClusterRpc {
     async fn list_volumes(&self, _: Request<v1::ListVolumesRequest>) -> RpcResult<v1::Volumes> {
         match self.execute(&[], AdminRequest::VolumeList).await? {
             AdminResponse::Volumes(lines) => {
-                let volumes = lines.into_iter().map(convert::line).collect();
-                Ok(Response::new(v1::Volumes { volumes }))
+                let space = self.members.observer.space();
+                let volumes = self.driver.read(move |state| {
+                    let summary = |line: meta::view::VolumeListEntry| v1::VolumeSummary {
+                        used: space.of_volume(state, line.volume),
+                        ..convert::line(line)
+                    };
+                    lines.into_iter().map(summary).collect()
+                });
+                Ok(Response::new(v1::Volumes { volumes: volumes.await.map_err(shutting_down)? }))
             }
             other => Err(unexpected(&other)),
         }
@@ -474,14 +522,20 @@ impl ClusterService for ClusterRpc {
             AdminResponse::Volume(view) => *view,
             other => return Err(unexpected(&other)),
         };
-        let branch = view.branch;
+        let (branch, volume, space) = (view.branch, view.volume, self.members.observer.space());
         let end = args.first_chunk.saturating_add(args.chunk_limit.min(CHUNKS_MAX)).min(view.chunks);
         let chunks = self.driver.read(move |state| {
             let one = |i| state.configuration(branch, i).map(|c| convert::chunk(state, i, &c));
-            (args.first_chunk..end).filter_map(|i| one(ChunkIndex(i))).collect()
+            (
+                (args.first_chunk..end).filter_map(|i| one(ChunkIndex(i))).collect(),
+                space.of_volume(state, volume),
+            )
         });
-        let chunks = chunks.await.map_err(shutting_down)?;
-        Ok(Response::new(v1::VolumeDetail { volume: Some(convert::volume(view)), chunks }))
+        let (chunks, used) = chunks.await.map_err(shutting_down)?;
+        Ok(Response::new(v1::VolumeDetail {
+            volume: Some(v1::Volume { used, ..convert::volume(view) }),
+            chunks,
+        }))
     }
 
     async fn wait_volume(&self, request: Request<v1::WaitVolumeRequest>) -> RpcResult<v1::ConditionResponse> {

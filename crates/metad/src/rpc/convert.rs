@@ -173,6 +173,7 @@ pub fn line(view: VolumeListEntry) -> v1::VolumeSummary {
         unhealthy_chunks: view.unhealthy_chunks,
         attached_node: view.attached.map_or(0, |n| n.0),
         published_to: view.published_to,
+        used: None,
         retired_name: view.retired_name.unwrap_or_default(),
     }
 }
@@ -257,6 +258,7 @@ pub fn volume(view: VolumeView) -> v1::Volume {
         retired_name: view.retired_name.unwrap_or_default(),
         snapshot_quota: view.quota.map(|q| q.max),
         quota_manual_only: view.quota.is_some_and(|q| q.manual_only),
+        used: None,
         bad_blocks: view.bad_blocks,
     }
 }

@@ -4,6 +4,7 @@
 //! the state to catch up, which makes a following read linearizable.
 
 use crate::driver::Driver;
+use crate::monitoring::Observer;
 use crate::raft::election::Elections;
 use crate::raft::network::Transport;
 use crate::raft::types::{MetadId, Metrics, Raft};
@@ -127,7 +128,7 @@ impl Leadership {
 
     /// Notifies the driver of leadership changes until Raft stops. The driver becomes the leader only after
     /// it has applied the entries of all earlier leaders.
-    pub async fn follow(mut self, driver: Driver) {
+    pub async fn follow(mut self, driver: Driver, observer: Arc<Observer>) {
         let mut leading_term: Option<u64> = None;
         loop {
             let term = self.term();
@@ -135,6 +136,7 @@ impl Leadership {
                 tracing::info!(term = leading_term, "lost leadership");
                 self.acting.send_replace(false);
                 driver.set_leader(false);
+                observer.examinations.disconnect();
                 leading_term = None;
             }
             if let Some(term) = term

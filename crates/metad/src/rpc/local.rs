@@ -6,7 +6,7 @@ use super::cluster::refused;
 use super::convert::parse_id;
 use super::{dry_run, internal, random_id};
 use crate::access::roster::{Roster, stored};
-use crate::access::upstream::{issue_own, store_voters};
+use crate::access::upstream::{Advertised, issue_own, store_voters};
 use crate::access::{gate, refuse};
 use crate::config::Config;
 use crate::server::{Metad, Running};
@@ -28,8 +28,7 @@ type RpcResult<T> = Result<Response<T>, Status>;
 
 struct Shared {
     config: Config,
-    /// This metad's advertised address.
-    address: String,
+    own: Advertised,
     running: OnceLock<Running>,
     started: mpsc::Sender<Metad>,
     /// Held by the one call that may change the credential.
@@ -49,10 +48,15 @@ fn name_or_default(name: String) -> Result<String, Status> {
 
 impl LocalRpc {
     /// Also returns the channel that yields the `Metad` once it has started.
-    pub fn new(config: &Config, address: &str) -> (LocalRpc, mpsc::Receiver<Metad>) {
+    pub fn new(config: &Config, own: Advertised) -> (LocalRpc, mpsc::Receiver<Metad>) {
         let (started, receiver) = mpsc::channel(1);
-        let (config, address) = (config.clone(), address.to_owned());
-        let shared = Shared { config, address, running: OnceLock::new(), started, changing: Arc::default() };
+        let shared = Shared {
+            config: config.clone(),
+            own,
+            running: OnceLock::new(),
+            started,
+            changing: Arc::default(),
+        };
         (LocalRpc(Arc::new(shared)), receiver)
     }
 
@@ -67,8 +71,10 @@ impl LocalRpc {
 
     /// Returns the name of this host in the cluster, as far as it is known here.
     pub fn host_name(&self) -> String {
-        let own = |r: &Running| Some(r.driver.roster().access.metads().get(&r.members.id)?.name.clone());
-        self.running().and_then(own).or_else(daemon::host_name).unwrap_or_default()
+        self.running()
+            .map(|running| running.members.host_name())
+            .or_else(daemon::host_name)
+            .unwrap_or_default()
     }
 
     /// Starts the `Metad` with a credential that is already stored.
@@ -83,7 +89,7 @@ impl LocalRpc {
                  be reused for another id"
             );
         }
-        let metad = Metad::start(&self.0.config, id, &self.0.address, pki::Tls::new(credential)?).await?;
+        let metad = Metad::start(&self.0.config, id, self.0.own.clone(), pki::Tls::new(credential)?).await?;
         self.0.running.get_or_init(|| metad.running());
         self.0.started.try_send(metad).ok().context("metad is shutting down")
     }
@@ -135,9 +141,15 @@ impl LocalRpc {
             ),
         };
         let metad =
-            EnrolledMetad { name, address: self.0.address.clone(), key: pki::key_id(&key.public_key()) };
+            EnrolledMetad { name, address: self.0.own.address.clone(), key: pki::key_id(&key.public_key()) };
         state.found(id, metad, stored(&Authority::create(cluster.id).map_err(internal)?));
-        let credential = issue_own(&Roster::of(&state), id, &key, self.0.config.certificate_lifetime())?;
+        let credential = issue_own(
+            &Roster::of(&state),
+            id,
+            &key,
+            &self.0.own.hosts,
+            self.0.config.certificate_lifetime(),
+        )?;
         let (this, volumes) = (self.clone(), state.volumes().len() as u64);
         // A task of its own is not cancelled halfway if the client disconnects.
         let task = tokio::spawn(async move {
@@ -151,9 +163,9 @@ impl LocalRpc {
     /// Obtains a credential with `token`, unless the present one works and is from the token's cluster.
     async fn enroll(&self, token: Token, name: String, run: Option<u128>) -> Result<&Running, Status> {
         let _guard = self.0.changing.lock().await;
-        let Shared { config, address, .. } = &*self.0;
-        let (id, address) = (config.id.unwrap_or(0), address.clone());
-        let mut request = v1::EnrollRequest { metad: true, id, name, address, ..Default::default() };
+        let Shared { config, own, .. } = &*self.0;
+        let (id, address, hosts) = (config.id.unwrap_or(0), own.address.clone(), own.hosts.clone());
+        let mut request = v1::EnrollRequest { metad: true, id, name, address, hosts, ..Default::default() };
         let key = match self.running() {
             Some(running @ Running { members, .. }) => {
                 let old = members.transport.tls.credential();
@@ -212,7 +224,7 @@ impl LocalService for LocalRpc {
         let guard = self.require_no_cluster(1915, exit::PRECONDITION).await?;
         let state = backup::receive_state(&self.0.config.state_dir, request.into_inner()).await?;
         // The host may have been known under another name than its system host name.
-        let known = state.access().metads().values().find(|metad| metad.address == self.0.address);
+        let known = state.access().metads().values().find(|metad| metad.address == self.0.own.address);
         let name = known.map(|metad| metad.name.clone()).unwrap_or_default();
         self.found(guard, state.restored(wall_ms()), name).await.map(Response::new)
     }
@@ -227,18 +239,19 @@ impl LocalService for LocalRpc {
     }
 
     async fn metad(&self, request: Request<v1::MetadRequest>) -> RpcResult<v1::MetadInfo> {
-        let relay_to = request.into_inner().relay_to;
+        let v1::MetadRequest { relay_to, with_log } = request.into_inner();
         let Some(Running { members, .. }) = self.running() else {
             let (address, role, version) =
-                (self.0.address.clone(), "unenrolled".into(), crate::VERSION.into());
+                (self.0.own.address.clone(), "unenrolled".into(), crate::VERSION.into());
             return Ok(Response::new(v1::MetadInfo { address, role, version, ..Default::default() }));
         };
         if !relay_to.is_empty() {
             let channel = members.transport.channel(&relay_to, None).map_err(internal)?;
-            let response = ClusterServiceClient::new(channel).metad(v1::MetadRequest::default()).await;
+            let request = v1::MetadRequest { relay_to: String::new(), with_log };
+            let response = ClusterServiceClient::new(channel).metad(request).await;
             return response.map_err(|status| Status::unavailable(api::error::root_cause(&status)));
         }
-        let mut info = members.show();
+        let mut info = members.describe(with_log);
         if info.role == "standby" {
             (info.members, info.last_log) = (members.upstream.voters(), 0);
         }

@@ -10,6 +10,7 @@ use super::quorum::{self, Peer};
 use crate::access::issuer::Issuer;
 use crate::access::upstream::Upstream;
 use crate::driver::Driver;
+use crate::monitoring::Observer;
 use crate::raft::network::{Transport, cluster_bytes};
 use crate::raft::types::{MetadId, Metrics, Raft};
 use api::v1::cluster_service_client::ClusterServiceClient;
@@ -38,6 +39,9 @@ pub struct Members {
     pub id: MetadId,
     /// This metad's advertised address.
     pub address: String,
+    /// The URL of this metad's dashboard. Empty if there is none.
+    pub dashboard: String,
+    pub observer: Arc<Observer>,
     pub raft: Raft,
     pub driver: Driver,
     pub leadership: Leadership,
@@ -155,7 +159,35 @@ impl Members {
             version: crate::VERSION.into(),
             level_min: SUPPORTED.min.0.into(),
             level_max: SUPPORTED.max.0.into(),
+            dashboard: self.dashboard.clone(),
+            wall_ms: daemon::wall_ms(),
+            certificate_expires_ms: self.transport.tls.credential().certificate().expires_ms(),
+            log: String::new(),
+            authorities_pem: String::new(),
         }
+    }
+
+    /// Like [`Members::show`], with the large fields that only the `Metad` call returns.
+    pub fn describe(&self, with_log: bool) -> MetadInfo {
+        let with_log = with_log && crate::access::gate::is_privileged(&self.driver.roster());
+        let log = with_log.then(daemon::logging::recent).unwrap_or_default();
+        MetadInfo { log, authorities_pem: self.authorities_pem(), ..self.show() }
+    }
+
+    pub fn authorities_pem(&self) -> String {
+        self.transport.tls.credential().authorities().iter().map(pki::Certificate::pem).collect()
+    }
+
+    /// Returns the name of this host in the cluster, as far as it is known here.
+    pub fn host_name(&self) -> String {
+        let enrolled = self.driver.roster().access.metads().get(&self.id).map(|metad| metad.name.clone());
+        enrolled.or_else(daemon::host_name).unwrap_or_default()
+    }
+
+    /// Returns whether this metad is a voter. The state of any other metad may be arbitrarily old.
+    pub fn is_voter(&self) -> bool {
+        let is_listed = self.upstream.voters().iter().any(|voter| voter.id == self.id);
+        is_listed && self.leadership.metrics().membership_config.voter_ids().any(|id| id == self.id)
     }
 
     /// Returns the failed health checks of the group, and whether it would survive the loss of another metad.

@@ -5,9 +5,10 @@ use super::leadership::Leadership;
 use super::provisioning::NbdAddresses;
 use crate::access::gate;
 use crate::driver::{Driver, ShuttingDown};
+use crate::monitoring::{Observer, settings};
 use api::v1::node_service_server::NodeService;
 use api::v1::{
-    DriveIds, NodeRequest, NodeResponse, RegisterDrive, RegisterRequest, RegisterResponse, WatchEvent,
+    self, DriveIds, NodeRequest, NodeResponse, RegisterDrive, RegisterRequest, RegisterResponse, WatchEvent,
     WatchRequest,
 };
 use meta::{AdminRefusal, AdminRequest, AdminResponse};
@@ -15,6 +16,7 @@ use proto::compat::{self, Build};
 use proto::control::{MetaRequest, MetaResponse};
 use proto::{BranchId, ClusterId, DriveId, Epoch, NodeId, ProcessNumber};
 use std::pin::Pin;
+use std::sync::Arc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
@@ -23,6 +25,7 @@ pub struct NodeRpc {
     pub driver: Driver,
     pub leadership: Leadership,
     pub nbd_addresses: NbdAddresses,
+    pub observer: Arc<Observer>,
 }
 
 pub fn shutting_down(_: ShuttingDown) -> Status {
@@ -244,5 +247,36 @@ impl NodeService for NodeRpc {
             Ok(WatchEvent { update })
         });
         Ok(Response::new(Box::pin(events)))
+    }
+
+    async fn report(&self, request: Request<v1::NodeReport>) -> Result<Response<v1::ReportResponse>, Status> {
+        self.leadership.check()?;
+        Ok(Response::new(self.observer.record(gate::node()?, request.into_inner())))
+    }
+
+    type ExaminationsStream = ReceiverStream<Result<v1::ExaminationOrder, Status>>;
+
+    async fn examinations(
+        &self,
+        _: Request<v1::ExaminationsRequest>,
+    ) -> Result<Response<Self::ExaminationsStream>, Status> {
+        // In this order, a loss of leadership either ends the stream or fails the call.
+        let orders = self.observer.examinations.subscribe(gate::node()?);
+        self.leadership.check()?;
+        Ok(Response::new(ReceiverStream::new(orders)))
+    }
+
+    async fn examined(&self, request: Request<v1::NodeExamination>) -> Result<Response<v1::Done>, Status> {
+        self.leadership.check()?;
+        self.observer.examinations.deliver(gate::node()?, request.into_inner());
+        Ok(Response::new(v1::Done {}))
+    }
+
+    async fn check_api_token(
+        &self,
+        request: Request<v1::CheckApiTokenRequest>,
+    ) -> Result<Response<v1::CheckApiTokenResponse>, Status> {
+        self.leadership.check()?;
+        Ok(Response::new(settings::check_token(&self.driver.roster(), &request.into_inner().hash)))
     }
 }

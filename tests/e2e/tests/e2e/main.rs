@@ -18,6 +18,7 @@ mod clean_room;
 mod clients;
 mod data_path;
 mod faults;
+mod monitoring;
 mod operations;
 mod proxmox;
 mod simulator;

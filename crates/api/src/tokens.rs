@@ -1,0 +1,146 @@
+//! Authenticates the API tokens that HTTPS clients present.
+//!
+//! Every request is checked with the metad leader, so a revocation takes effect at once. While there is no leader, the
+//! tokens that were valid at their last use still work, because monitoring matters most during an outage.
+
+use crate::v1::{ApiToken, CheckApiTokenResponse};
+use axum::http::HeaderMap;
+use axum::http::header::AUTHORIZATION;
+use pki::Fingerprint;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+use tokio::time::{Instant, sleep, timeout};
+
+/// The gRPC header with which a client of metad's local socket names the token for which it acts. The event log then
+/// shows the caller as `token/NAME`.
+pub const CALLER_HEADER: &str = "blockd-token";
+
+/// How long to wait for the leader if the token has been valid before.
+const KNOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for the leader otherwise, including the wait for other unknown tokens.
+const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(4);
+/// After a failed lookup, known tokens are accepted without one for this long.
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+/// The pause after each invalid token. It limits the load that anonymous clients can put on the leader.
+const INVALID_PAUSE: Duration = Duration::from_millis(10);
+
+/// Returns the digest of the token in the `Authorization: Bearer` header, if there is a well-formed one.
+#[must_use]
+pub fn bearer(headers: &HeaderMap) -> Option<Fingerprint> {
+    let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    pki::api_token_hash(token).filter(|_| scheme.eq_ignore_ascii_case("bearer"))
+}
+
+/// The reason why a token was not accepted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Rejection {
+    /// The token is unknown, revoked or expired.
+    Invalid,
+    /// No leader is reachable, and this server has not seen the token before.
+    Unverifiable,
+}
+
+#[derive(Default)]
+struct Known {
+    tokens: BTreeMap<[u8; 32], ApiToken>,
+    failed_at: Option<Instant>,
+}
+
+/// Checks tokens, and remembers the valid ones.
+#[derive(Default)]
+pub struct Authenticator {
+    known: Mutex<Known>,
+    /// Held during the lookup of an unknown token.
+    unknown: tokio::sync::Mutex<()>,
+}
+
+impl Authenticator {
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the token with the digest `hash`. `lookup` calls `CheckApiToken`, and yields `None` if that fails.
+    ///
+    /// # Errors
+    /// Fails if the token is invalid or cannot be checked.
+    pub async fn check(
+        &self,
+        hash: Fingerprint,
+        lookup: impl Future<Output = Option<CheckApiTokenResponse>>,
+    ) -> Result<ApiToken, Rejection> {
+        let (remembered, has_just_failed) = {
+            let known = self.known();
+            (
+                known.tokens.get(&hash.0).cloned(),
+                known.failed_at.is_some_and(|at| at.elapsed() < RETRY_INTERVAL),
+            )
+        };
+        let response = match remembered {
+            Some(token) if has_just_failed => return unexpired(token),
+            Some(_) => timeout(KNOWN_TIMEOUT, lookup).await,
+            None => timeout(UNKNOWN_TIMEOUT, self.look_up_unknown(lookup)).await,
+        };
+        let mut known = self.known();
+        match response.ok().flatten().map(|response| response.token) {
+            Some(Some(token)) => {
+                known.tokens.insert(hash.0, token.clone());
+                Ok(token)
+            }
+            Some(None) => {
+                known.tokens.remove(&hash.0);
+                Err(Rejection::Invalid)
+            }
+            // Only a known token suspends the lookups. Otherwise a flood of unknown ones could delay a revocation.
+            None => {
+                let token = known.tokens.get(&hash.0).cloned().ok_or(Rejection::Unverifiable)?;
+                known.failed_at = Some(Instant::now());
+                unexpired(token)
+            }
+        }
+    }
+
+    async fn look_up_unknown(
+        &self,
+        lookup: impl Future<Output = Option<CheckApiTokenResponse>>,
+    ) -> Option<CheckApiTokenResponse> {
+        let _turn = self.unknown.lock().await;
+        let response = lookup.await?;
+        if response.token.is_none() {
+            sleep(INVALID_PAUSE).await;
+        }
+        Some(response)
+    }
+}
+
+fn unexpired(token: ApiToken) -> Result<ApiToken, Rejection> {
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let has_expired = token.expires_ms.is_some_and(|expires| Duration::from_millis(expires) <= now);
+    if has_expired { Err(Rejection::Invalid) } else { Ok(token) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_token_outlasts_the_leader_but_not_its_revocation_or_expiry() {
+        let (hash, token) = (Fingerprint::of(b"a"), ApiToken { name: "a".into(), ..ApiToken::default() });
+        let leader = |token: Option<&ApiToken>| {
+            std::future::ready(Some(CheckApiTokenResponse { token: token.cloned() }))
+        };
+        let no_leader = || std::future::ready(None);
+
+        let server = Authenticator::default();
+        assert_eq!(server.check(hash, no_leader()).await, Err(Rejection::Unverifiable));
+        assert_eq!(server.check(hash, leader(Some(&token))).await, Ok(token.clone()));
+        assert_eq!(server.check(hash, leader(None)).await, Err(Rejection::Invalid));
+        assert_eq!(server.check(hash, no_leader()).await, Err(Rejection::Unverifiable));
+        assert_eq!(server.check(hash, leader(Some(&token))).await, Ok(token.clone()));
+        assert_eq!(server.check(hash, no_leader()).await, Ok(token.clone()));
+
+        let (server, old) = (Authenticator::default(), ApiToken { expires_ms: Some(1), ..token });
+        server.check(hash, leader(Some(&old))).await.unwrap();
+        assert_eq!(server.check(hash, no_leader()).await, Err(Rejection::Invalid));
+    }
+}

@@ -1,0 +1,115 @@
+//! Builds the cluster's status and its samples on the leader.
+
+use super::{Observer, locked};
+use crate::rpc::convert;
+use crate::rpc::internal;
+use crate::rpc::members::Members;
+use crate::rpc::node::shutting_down;
+use api::v1::{ClusterSample, ClusterStatus};
+use daemon::wall_ms;
+use meta::event::EventKind;
+use meta::view::ClusterView;
+use meta::{AdminRequest, AdminResponse};
+use monitor::capacity::{self, Totals};
+use std::time::{Duration, Instant};
+use tonic::Status;
+
+/// All metads and clients share a sample for this long, unless the metadata changes.
+const SHARED_FOR: Duration = Duration::from_secs(1);
+/// A sample is also shared for this multiple of the time that it took. In a very large cluster, sampling therefore
+/// becomes less frequent instead of occupying the leader.
+const COST_FACTOR: u32 = 20;
+/// A sample is not delayed for longer than this, in case it was slow only because the process was paused.
+const SHARED_FOR_MAX: Duration = Duration::from_secs(30);
+
+pub(super) struct Cached {
+    sample: ClusterSample,
+    taken: Instant,
+    cost: Duration,
+    applied: u64,
+}
+
+/// Reads from the leader's service, without confirming the leadership with a quorum.
+async fn ask(members: &Members, request: AdminRequest) -> Result<AdminResponse, Status> {
+    match members.driver.handle_admin_request(None, None, request).await.map_err(shutting_down)? {
+        Some(response) => response.map_err(|refusal| crate::rpc::cluster::refused(&refusal)),
+        None => Err(api::error::not_leader(None)),
+    }
+}
+
+impl Observer {
+    /// Completes the status of the replicated state with the health of the metads and the nodes' reports.
+    pub fn status(&self, members: &Members, view: ClusterView) -> ClusterStatus {
+        let (roster, (mut checks, metads_survive)) = (members.driver.roster(), members.health(wall_ms()));
+        let names = roster.nodes.iter().map(|(id, (name, _))| (id.0, name.as_str()));
+        checks.extend(locked(&self.telemetry).checks(
+            names,
+            members.issuer.lifetime,
+            Instant::now(),
+            wall_ms(),
+        ));
+        let status = convert::status(view, members.show(), (checks, metads_survive));
+        ClusterStatus { metads: members.issuer.enrolled(&roster), ..status }
+    }
+
+    /// Returns a recent sample.
+    pub async fn sample(&self, members: &Members) -> Result<ClusterSample, Status> {
+        members.leadership.check()?;
+        let mut latest = self.latest.lock().await;
+        let applied = members.leadership.applied();
+        let is_current = |cached: &&Cached| {
+            let age = cached.taken.elapsed();
+            age < (cached.cost * COST_FACTOR).min(SHARED_FOR_MAX)
+                || (age < SHARED_FOR && cached.applied == applied)
+        };
+        if let Some(cached) = latest.as_ref().filter(is_current) {
+            return Ok(cached.sample.clone());
+        }
+        let (sample, cost) = self.take_sample(members).await?;
+        *latest = Some(Cached { sample: sample.clone(), taken: Instant::now(), cost, applied });
+        Ok(sample)
+    }
+
+    /// Also returns the CPU time that the process has used meanwhile. The elapsed time would be mostly waiting.
+    async fn take_sample(&self, members: &Members) -> Result<(ClusterSample, Duration), Status> {
+        let cpu_before = daemon::process::cpu_time();
+        let (AdminResponse::Cluster(view), AdminResponse::Nodes(nodes), AdminResponse::Drives(drives)) = (
+            ask(members, AdminRequest::ClusterStatus).await?,
+            ask(members, AdminRequest::NodeList).await?,
+            ask(members, AdminRequest::DriveList).await?,
+        ) else {
+            return Err(internal("unexpected response from the metadata service"));
+        };
+        let AdminResponse::Jobs(jobs) = ask(members, AdminRequest::JobList).await? else {
+            return Err(internal("unexpected response from the metadata service"));
+        };
+        let (space, growth_per_day) = (self.space(), *locked(&self.growth_per_day));
+        let read = members.driver.read(move |state| {
+            let sizes = state.volumes().values().map(|volume| state.branches()[&volume.branch].geometry.size);
+            let totals = Totals {
+                stored: space.total(state),
+                provisioned: sizes.fold(0, u64::saturating_add),
+                full_percent: state.settings().full_percent,
+                growth_per_day,
+            };
+            let failed =
+                state.events().values().rfind(|event| matches!(event.kind, EventKind::SealAborted { .. }));
+            (totals, state.header().last_event, failed.map(|event| event.at_ms))
+        });
+        let (totals, last_event, snapshot_failed_ms) = read.await.map_err(shutting_down)?;
+        let nodes: Vec<_> = nodes.into_iter().map(convert::node).collect();
+        let drives: Vec<_> = drives.into_iter().map(convert::drive).collect();
+        let status = self.status(members, *view);
+        let sample = ClusterSample {
+            time_ms: wall_ms(),
+            capacity: Some(capacity::summarize(&nodes, &drives, totals)),
+            metads: status.metads.iter().map(|metad| members.issuer.sample_of(metad.clone())).collect(),
+            status: Some(status),
+            jobs: jobs.into_iter().map(convert::job).collect(),
+            last_event,
+            snapshot_failed_ms,
+            ..locked(&self.telemetry).sample(nodes, drives, Instant::now())
+        };
+        Ok((sample, daemon::process::cpu_time().saturating_sub(cpu_before)))
+    }
+}

@@ -1,0 +1,1 @@
+//! Metrics, alerts, the dashboard, the HTTP API and `blockctl doctor`.
