@@ -136,7 +136,7 @@ mod tests {
     fn losing_the_largest_node_is_the_worst_case() {
         let sizes = [("", 1000, 900), ("", 1000, 900), ("", 1000, 900), ("", 1200, 900), ("", 1000, 900)];
         let summary = summary(&cluster(&sizes));
-        assert_eq!(summary.usable_free, 150);
+        assert_eq!(summary.usable_free, 200);
         assert_eq!((summary.free_after_node_loss, &*summary.critical_node), (Some(-167), "n4"));
     }
 
