@@ -63,6 +63,8 @@ impl Node {
             WatchUpdate::FeatureLevel(level) => self.links.set_level(level),
             // The I/O layer, which knows the certificates, enforces this.
             WatchUpdate::Access(_) => {}
+            // The I/O layer throttles requests before they reach the node.
+            WatchUpdate::Limits(_) => {}
 
             WatchUpdate::Assigned(branches) => attachments.set_assignments(now, &branches),
             WatchUpdate::SessionCreated(attached) => {

@@ -915,4 +915,6 @@ pub enum WatchUpdate {
     FeatureLevel(FeatureLevel),
     /// The nodes and users whose connections the node accepts. It replaces the previous list.
     Access(access::AccessList),
+    /// The limits on the volumes' I/O. It is sent from feature level 2 on.
+    Limits(crate::qos::LimitsUpdate),
 }

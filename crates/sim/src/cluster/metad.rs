@@ -588,6 +588,10 @@ impl World {
     }
 
     fn push(&mut self, host: HostIndex, update: WatchUpdate) {
+        // Only blockd's I/O layer uses the limits, and it is not simulated.
+        if matches!(update, WatchUpdate::Limits(_)) {
+            return;
+        }
         let after = self.metad.delay();
         let now = self.now;
         let s = &mut self.metad.streams[host];
