@@ -24,7 +24,7 @@
 //! | `node` | event dispatch, message routing and shutdown |
 //! | `attachment` | volumes in use on this node: exports, sessions, snapshot readers and live migration |
 //! | `replica` | local drives, the target side of resyncs, usage scans and corruption reports |
-//! | `peer` | links to other nodes, their flow control, and read leases |
+//! | `peer` | links to other nodes, their flow control, fair sharing, and read leases |
 //! | `metad` | requests to metad, and heartbeats |
 //! | `outbox` | the queues for effects and for work between the parts |
 //!

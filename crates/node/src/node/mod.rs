@@ -17,7 +17,7 @@ use crate::attachment::{AttachmentId, Attachments, Context, Instance, Verificati
 use crate::event::{Effect, Event, NodeParams};
 use crate::metad::MetadClient;
 use crate::outbox::{Outbox, Task};
-use crate::peer::{Endpoints, Leases, Links};
+use crate::peer::{Endpoints, FairShare, Leases, Links, Origin};
 use crate::replica::{CorruptionReporter, Drives, Resyncs, UsageScans};
 use crate::status::{DriveView, LeaseStatus, LinkStatus, PendingAttachment};
 use proto::control::{DriveStatus, SessionStatus};
@@ -40,6 +40,7 @@ pub struct Node {
     outbox: Outbox,
     metad: MetadClient,
     links: Links,
+    fair_share: FairShare,
     endpoints: Endpoints,
     leases: Leases,
     drives: Drives,
@@ -63,6 +64,7 @@ impl Node {
             outbox: Outbox::default(),
             metad: MetadClient::new(params.seed),
             links: Links::new(identity, crate::bugs::SeededBugs::default()),
+            fair_share: FairShare::default(),
             endpoints: Endpoints::new(),
             leases: Leases::new(params.node, now),
             drives: Drives::new(),
@@ -76,6 +78,12 @@ impl Node {
             shutdown: None,
             params,
         }
+    }
+
+    /// Sets the bytes that a streaming volume may have in flight while other volumes send small requests. With 0, the
+    /// default, this node neither restricts its own sessions nor asks other nodes to.
+    pub fn set_fair_share_window(&mut self, bytes: usize) {
+        self.fair_share.set_window(bytes);
     }
 
     /// Enables seeded bugs in the node, and in the stores and sessions that it creates from now on.
@@ -284,16 +292,17 @@ impl Node {
     /// Passes an event to a session, and then lets it send the writes that the links have room for.
     fn run_session(&mut self, now: Time, id: AttachmentId, instance: Instance, event: volume::Event) {
         self.step_session(now, id, instance, event);
-        while self.may_send_write(id, instance) {
+        while self.may_send_write(now, id, instance) {
             self.step_session(now, id, instance, volume::Event::SendWrite);
         }
     }
 
-    /// Returns whether a write waits in the session, and the links to all its replicas accept it.
-    fn may_send_write(&mut self, id: AttachmentId, instance: Instance) -> bool {
+    /// Returns whether a write waits in the session, and both fair sharing and the links to its replicas accept it.
+    fn may_send_write(&mut self, now: Time, id: AttachmentId, instance: Instance) -> bool {
         let Some((session, ..)) = self.attachments.running_session(id, instance) else { return false };
         let accepts = |node| self.links.accepts_write(node, session.branch());
         session.next_write_targets().is_some_and(|mut nodes| nodes.all(accepts))
+            && self.fair_share.accepts_write(now, session.branch(), session.unfinished_write_bytes())
     }
 
     /// Passes an event to a session and handles its effects. Effects after `Closed` are dropped with the session.
@@ -339,6 +348,9 @@ impl Node {
         mut frame: RequestFrame,
     ) {
         frame.token = instance.wire_token(frame.token);
+        if self.fair_share.observe(now, Origin::Local(instance), &frame) {
+            self.fair_share.restrict(now, frame.scope.branch);
+        }
         if node == self.params.node {
             self.serve(now, source, node, frame);
         } else {

@@ -126,6 +126,7 @@ impl Node {
                 self.on_lease_reply(now, node, frame.token, &NotGranted { refused, unknown });
             }
             Reply::Revoke { branches } => self.on_leases_revoked(node, branches),
+            Reply::Busy if frame.token == 0 => self.fair_share.restrict(now, frame.branch),
             // Only sessions and snapshot readers time their reads out.
             Reply::Queued if frame.token >= token::RESYNC_BASE => {}
             // Replies that name a drive come from a store, which also uses tokens of its own.

@@ -6,8 +6,9 @@
 
 use super::Node;
 use crate::event::{Effect, Notice};
-use crate::peer::{Endpoint, Endpoints, Fence};
+use crate::peer::{Endpoint, Endpoints, Fence, Origin};
 use crate::replica::{DriveIndex, ResyncOutput};
+use proto::compat::FeatureLevel;
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame, Scope};
 use proto::{BranchId, DriveId, NodeId, Refusal, Time, Version};
 use store::Source;
@@ -69,6 +70,12 @@ impl Node {
             }
             Request::Write { .. } | Request::Read { source_process: None, .. } => {
                 self.resyncs.on_guest_io(now);
+                if node != self.params.node
+                    && self.fair_share.observe(now, Origin::Peer(node), &frame)
+                    && self.links.level() >= FeatureLevel::PROVISIONING
+                {
+                    self.reply(now, source, 0, scope, Reply::Busy);
+                }
                 self.submit_to_store(now, source, frame);
             }
             // Serve another node's resync read, but ask it to slow down.

@@ -1,6 +1,7 @@
 //! Guests that are faster than the network: they are slowed down fairly, and only real faults cost a replica.
 
 use super::*;
+use proto::compat::FeatureLevel;
 use proto::control::ChangeCause;
 use proto::{DriveId, Payload, Ticket, Time};
 use volume::GuestData;
@@ -263,4 +264,53 @@ fn unsent_writes_of_a_disconnected_client_are_dropped() {
     cluster.close(1, 0);
     cluster.open(1, 1, "v0");
     assert_eq!(cluster.read(1, 1, 15 << 20, 4096), [0; 4096]);
+}
+
+/// Returns a cluster with a network of 1 Gbit/s, and a guest on node 1 that streams to the nodes 2 to 4.
+/// The volume `v1` is stored on `others`, and open as export 2 on `node`.
+fn with_stream(window: usize, node: u32, others: [u32; 3]) -> (Cluster, Vec<Guest>) {
+    let (mut cluster, _) = with_volumes(7, &[[2, 3, 4], others]);
+    cluster.close(1, 1);
+    cluster.run(Span::millis(300));
+    cluster.open(node, 2, "v1");
+    cluster.bandwidth = Some(10 * BANDWIDTH);
+    cluster.set_fair_share_window(window);
+    (1..=7).for_each(|node| cluster.inject(node, Event::Watch(WatchUpdate::FeatureLevel(FeatureLevel(2)))));
+    (cluster, vec![Guest::writer(0, MIB, 8)])
+}
+
+#[test]
+fn fair_sharing_shortens_the_wait_of_small_writes_beside_a_stream() {
+    let longest = |window| {
+        let (mut cluster, mut guests) = with_stream(window, 1, [5, 6, 7]);
+        guests.push(Guest::writer(2, 4096, 1));
+        run(&mut cluster, &mut guests, Span::millis(100));
+        guests[1].longest = Span(0);
+        run(&mut cluster, &mut guests, Span::millis(300));
+        assert!(guests.iter().all(|guest| guest.bytes > 0));
+        assert_unharmed(&cluster);
+        guests[1].longest
+    };
+    let (without, with) = (longest(0), longest(256 << 10));
+    assert!(with.0 * 3 < without.0, "{with:?} with fair sharing, {without:?} without");
+}
+
+#[test]
+fn stream_is_restricted_only_while_another_volume_uses_one_of_its_nodes() {
+    const WINDOW: usize = 256 << 10;
+    for (others, shares_a_node) in [([4, 5, 6], true), ([5, 6, 7], false)] {
+        let (mut cluster, mut guests) = with_stream(WINDOW, 7, others);
+        let branch = cluster.seen.opened[&ExportId(0)].branch;
+        let mut is_restricted = |guests: &mut [Guest]| {
+            run(&mut cluster, guests, Span::millis(250));
+            let exceeds = |c: &Cluster| c.node(1).session(branch).unwrap().unfinished_write_bytes() > WINDOW;
+            !run_until(&mut cluster, guests, Span::millis(200), exceeds)
+        };
+        // The stream's own small requests do not count.
+        guests.push(Guest::reader(1, 0, 4096, 1));
+        assert!(!is_restricted(&mut guests));
+        guests.push(Guest { node: 7, ..Guest::writer(2, 4096, 1) });
+        assert_eq!(is_restricted(&mut guests), shares_a_node);
+        assert!(!is_restricted(&mut guests[..2]));
+    }
 }

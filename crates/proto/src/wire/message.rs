@@ -629,6 +629,9 @@ pub enum Reply {
     },
     /// The resync source is also serving guests, so the target should pause between rounds. It precedes the
     /// reply to a resync read and has the same token.
+    ///
+    /// From feature level 2 on, it is also sent with token 0. The branch's session should then keep few writes in
+    /// flight, because they delay the small requests of other volumes.
     Busy,
     /// The read with this token waits behind other reads on this connection, and its drive is not at fault. The
     /// requester restarts the read's timeout. The message is repeated while the read waits.

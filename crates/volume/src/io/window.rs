@@ -69,6 +69,11 @@ impl Write {
         self.record.chunk
     }
 
+    /// The length of the payload, while the write is live.
+    fn bytes(&self) -> usize {
+        self.payload.as_ref().map_or(0, Payload::len)
+    }
+
     pub fn is_zero(&self) -> bool {
         self.record.kind == RecordKind::Zero
     }
@@ -125,6 +130,8 @@ pub(crate) struct WriteWindow {
     committed: u64,
     /// The newest write that is done. Older ones may still be in flight.
     last_done: u64,
+    /// The total payload of the writes that are not done.
+    unfinished_bytes: usize,
     live_per_chunk: Table<ChunkIndex, u32>,
     last_sent: Table<DriveIx, u64>,
     /// A write may be waiting for space on full drives.
@@ -155,6 +162,10 @@ impl WriteWindow {
 
     pub fn len(&self) -> usize {
         self.writes.len()
+    }
+
+    pub fn unfinished_bytes(&self) -> usize {
+        self.unfinished_bytes
     }
 
     pub fn is_drained(&self) -> bool {
@@ -226,6 +237,7 @@ impl WriteWindow {
             self.last_sent[cx.members[chunk][slot].drive] = self.last_seq;
             write.transmit(cx, slot);
         }
+        self.unfinished_bytes += write.bytes();
         self.writes.push_back(write);
     }
 
@@ -279,7 +291,7 @@ impl WriteWindow {
         let counted = chunk.counted(cx.bugs.has(|b| b.count_proposed));
         let now_done = all_required && (write.op.is_none() || cx.meets_minimum(index, write.acked & counted));
         write.done |= now_done;
-        let op = write.op.filter(|_| now_done);
+        let (op, bytes) = (write.op.filter(|_| now_done), write.bytes());
         let retired = write.live && write.done && write.acked.is_superset(write.sent);
         if retired {
             (write.live, write.payload) = (false, None);
@@ -287,6 +299,7 @@ impl WriteWindow {
         }
         if now_done {
             self.last_done = self.last_done.max(seq);
+            self.unfinished_bytes -= bytes;
         }
         Some(if now_done || retired { Settled::Progressed(op) } else { Settled::Unchanged })
     }
@@ -446,6 +459,7 @@ impl WriteWindow {
     /// Forgets all writes, when the session ends.
     pub fn clear(&mut self) {
         self.writes.clear();
+        self.unfinished_bytes = 0;
     }
 
     /// Forgets all writes, when recovery restarts. Sequence numbers continue.
@@ -456,6 +470,10 @@ impl WriteWindow {
 
     pub fn check(&self, cx: &Context) {
         assert!(self.committed.max(self.last_done) <= self.last_seq, "a write is done that was never sent");
+        assert!(
+            !self.writes.is_empty() || self.unfinished_bytes == 0,
+            "an empty window has unfinished bytes"
+        );
         if cx.is_serving() {
             let Watermarks { committed, durable } = cx.watermarks();
             assert!(durable <= committed, "the durable watermark exceeds the committed one");

@@ -196,6 +196,11 @@ impl Session {
         Some(chunk.replicas(chunk.fanout).map(|replica| replica.location.node))
     }
 
+    /// The bytes of the writes that were sent, and that a required replica has yet to acknowledge.
+    pub fn unfinished_write_bytes(&self) -> usize {
+        self.window.unfinished_bytes()
+    }
+
     /// The time at which the session needs [`Event::Wake`], or `Time::NEVER` if no timer is running.
     pub fn next_wake(&self) -> Time {
         if self.cx.phase == Phase::Closed {

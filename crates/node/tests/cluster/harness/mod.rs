@@ -168,6 +168,12 @@ impl Cluster {
         self.hosts.get_mut(&NodeId(node)).unwrap()
     }
 
+    /// Sets the window of fair sharing on the running nodes.
+    pub fn set_fair_share_window(&mut self, bytes: usize) {
+        let nodes = self.hosts.values_mut().filter_map(|host| host.node.as_mut());
+        nodes.for_each(|node| node.set_fair_share_window(bytes));
+    }
+
     pub fn node(&self, node: u32) -> &Node {
         self.hosts[&NodeId(node)].node.as_ref().unwrap()
     }
