@@ -38,6 +38,7 @@ pub mod state;
 
 pub use api::{admin, answer, command, refusal, stale, validate, view};
 pub use leader::{planner::placement, service};
+pub use state::pools;
 pub use state::{access, apply::policy, chunks, event, model, provisioning, recovery, rows, settings};
 
 pub use admin::{AdminRequest, AdminResponse};

@@ -185,6 +185,9 @@ pub enum AdminRequest {
     /// Publishes, claims or retires a volume for a container orchestrator.
     Provision { name: String, action: crate::provisioning::Action },
 
+    /// Lists or changes pools, or moves a volume.
+    Pools(crate::pools::PoolRequest),
+
     // Clones.
     /// Clones a snapshot of `source`, or its current contents if `snapshot` is `None`.
     VolumeClone {
@@ -330,4 +333,6 @@ pub enum AdminResponse {
     Enrolled(crate::access::Enrolled),
     /// The feature level and the daemons' programs.
     Versions(Box<VersionsView>),
+    /// All pools.
+    Pools(Vec<crate::pools::PoolView>),
 }

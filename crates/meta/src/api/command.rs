@@ -436,6 +436,9 @@ pub enum Op {
     /// Publishes, claims or retires a volume for a container orchestrator.
     Provision { volume: VolumeId, action: crate::provisioning::Action },
 
+    /// Changes pools, or the placement of a volume.
+    Pools(crate::pools::PoolOp),
+
     // New operations go above this one, which must stay last.
     /// The operation that only the test version knows.
     #[cfg(any(test, feature = "next-version"))]
@@ -448,7 +451,7 @@ impl Op {
         match self {
             #[cfg(any(test, feature = "next-version"))]
             Op::NextVersion => FeatureLevel::NEXT_VERSION,
-            Op::Provision { .. } => FeatureLevel::PROVISIONING,
+            Op::Provision { .. } | Op::Pools(_) => FeatureLevel::PROVISIONING,
             Op::Access(
                 AccessOp::UserCreate { user: User { role: Role::Provisioner, .. }, .. }
                 | AccessOp::Log(AccessEvent::UserCreated { role: Role::Provisioner, .. } | AccessEvent::Web(_))

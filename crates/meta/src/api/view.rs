@@ -266,6 +266,10 @@ pub struct DriveView {
     pub bad_blocks: u64,
     /// The progress of the current scrub in percent. `None` if the node has not reported.
     pub scrub_percent: Option<u8>,
+    /// The drive's pool. `None` if the cluster has only the default pool.
+    pub pool: Option<String>,
+    /// The media type, if it is known.
+    pub media: Option<crate::pools::Media>,
 }
 
 /// The unhealthy replicas of a volume on one drive.
@@ -329,6 +333,8 @@ pub struct VolumeView {
     pub min_in_force: u8,
     /// For a clone, the lowest number of copies of the data that it reads from its parents.
     pub inherited_copies: Option<u8>,
+    /// Where the replicas belong.
+    pub placement: crate::pools::PlacementView,
     /// Whether all replica records exist.
     pub phase: Phase,
     /// When the volume was created.

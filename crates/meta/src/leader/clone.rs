@@ -16,6 +16,7 @@ use crate::leader::service::{ProposalKey, Service, Token};
 use crate::state::MetaState;
 use crate::state::apply::clone::hidden_name;
 use crate::state::model::{Class, SnapshotState};
+use crate::state::pools::Placement;
 use proto::{BranchId, DriveId, Generation, Geometry, LogIndex, NodeId, RequestId, Span, Time, VolumeId};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -230,7 +231,7 @@ impl Service {
         check_size(size)?;
         check_copies(class.copies, class.min_in_sync)?;
         let geometry = Geometry { size, chunk_shift: row.geometry.chunk_shift };
-        let plan = self.plan_like(state, branch, class, geometry, prefer)?;
+        let plan = self.plan_like(state, branch, class, geometry, prefer, &state.placement(row.volume))?;
         Ok(Op::CloneCreate { branch, generation, name: name.to_owned(), size, class, plan })
     }
 
@@ -245,19 +246,20 @@ impl Service {
         let row = &state.branches()[&current_branch];
         let size = state.snapshots()[&(branch, generation)].size;
         let geometry = Geometry { size, chunk_shift: row.geometry.chunk_shift };
-        let plan = self.plan_like(state, branch, row.class, geometry, None)?;
+        let plan = self.plan_like(state, branch, row.class, geometry, None, &state.placement(volume))?;
         Ok(Op::Rollback { volume, current_branch, branch, generation, plan, safety })
     }
 
     /// Plans the new branch so that each chunk is on the same drives as the parent's replicas, where those drives
     /// accept more. Stale replicas are followed only if the in-sync ones are too few.
-    fn plan_like(
+    pub(crate) fn plan_like(
         &self,
         state: &MetaState,
         parent: BranchId,
         class: Class,
         geometry: Geometry,
         prefer: Option<NodeId>,
+        placement: &Placement,
     ) -> Result<Plan, AdminRefusal> {
         let drives = |c: proto::Configuration| -> Vec<DriveId> {
             let missing = usize::from(class.copies).saturating_sub(c.in_sync_count());
@@ -266,7 +268,7 @@ impl Service {
         };
         let like: Vec<Vec<DriveId>> =
             state.chunks(parent).map(|all| all.iter().map(|(_, c)| drives(c)).collect()).unwrap_or_default();
-        self.place_new(state, class, geometry.chunks(), |placer| {
+        self.place_new(state, class, geometry.chunks(), placement, |placer| {
             placer.plan_like(class.copies, geometry.chunks(), 1 << geometry.chunk_shift, prefer, &like)
         })
     }

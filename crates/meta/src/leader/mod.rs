@@ -8,9 +8,10 @@
 //! | `service`, `requests` | the event loop, and translating requests into commands |
 //! | `liveness`, `corruption` | conclusions drawn from heartbeats |
 //! | `clocks` | the uptime, and checking the wall clock |
-//! | `watch` | pushing changes to nodes |
+//! | `watch`, `limits` | pushing changes to nodes |
 //! | `planner` | placement, healing, draining and balancing |
 //! | `snapshot`, `clone`, `space` | requests that take several steps |
+//! | `pools` | checking that a move fits |
 //! | `verify` | comparisons of replicas |
 //! | `consolidate` | freeing the hidden layers that rollbacks leave behind |
 //! | `closing` | requests that wait for a guest or node that has just stopped |
@@ -25,9 +26,11 @@ mod closing;
 mod consolidate;
 mod corruption;
 mod dry_run;
+mod limits;
 mod liveness;
 pub(crate) mod planner;
 mod policy;
+mod pools;
 mod provisioners;
 mod recovery;
 mod requests;

@@ -11,12 +11,14 @@ use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::{check_chunk_shift, check_copies, check_name, check_size};
 use crate::leader::closing::Arrival;
 use crate::leader::liveness::LastHeartbeat;
-use crate::leader::planner::placement::{Candidate, Placer};
+use crate::leader::planner::placement::Candidate;
+use crate::leader::planner::relocate::placer_in;
 use crate::leader::provisioners;
 use crate::leader::service::{Service, Token};
 use crate::state::MetaState;
 use crate::state::chunks::Chunks;
 use crate::state::model::{Class, Phase};
+use crate::state::pools::Placement;
 use crate::state::settings::Setting;
 use proto::control::{
     MetaRefusal, MetaRequest, MetaResponse, StoredReplica, VolumeRef, VolumeSummary, WatchUpdate,
@@ -186,7 +188,7 @@ impl Service {
         }
         let candidates =
             self.candidates(state, 1).into_iter().filter(|c| !failed.contains(&c.drive)).collect();
-        let mut placer = Placer::new(candidates);
+        let mut placer = placer_in(state, &state.placement(row.volume), candidates);
         let sets = placer.copysets(row.class.copies);
         let mut out = Vec::new();
         for (chunk, c) in chunks.iter_unhealthy().filter(|(_, c)| c.number.0 == 0) {
@@ -334,6 +336,7 @@ impl Service {
             }
             AdminRequest::VolumeFlatten { name } => command(flatten(state, &name)?),
             AdminRequest::JobCancel { job } => command(Op::JobCancel { job }),
+            AdminRequest::Pools(request) => self.pool_request(state, request),
             AdminRequest::Balance => command(Op::Balance),
             AdminRequest::VolumeMigrate { .. } => command(migrate(state, request)?),
             AdminRequest::VolumeReconnect { name } => {
@@ -372,13 +375,15 @@ impl Service {
         check_size(geometry.size)?;
         check_chunk_shift(geometry.chunk_shift)?;
         check_copies(class.copies, class.min_in_sync)?;
-        let class = if class.automatic { class.adjusted_to(state.automatic_copies()) } else { class };
+        let placement = Placement::default();
+        let class =
+            if class.automatic { class.adjusted_to(state.automatic_copies_in(&placement)) } else { class };
         // No plan is needed if `apply` will refuse. The refusal is left to `apply`, which recognizes
         // duplicate requests.
         let plan = if state.header().cluster.is_none() || state.volume_named(&name).is_some() {
             Plan::default()
         } else {
-            self.plan(state, class, geometry.chunks(), geometry.chunk_shift, prefer)?
+            self.plan(state, class, geometry.chunks(), geometry.chunk_shift, prefer, &placement)?
         };
         Ok(Op::VolumeCreate { name, geometry, class, plan })
     }
@@ -410,21 +415,22 @@ impl Service {
             0 => Plan::default(),
             n => {
                 let class = Class { min_in_sync: row.min_in_force, ..row.class };
-                self.plan(state, class, n, geometry.chunk_shift, None)?
+                self.plan(state, class, n, geometry.chunk_shift, None, &state.placement(volume))?
             }
         };
         Ok(Op::VolumeResize { volume, from, to: size, plan })
     }
 
-    fn plan(
+    pub(crate) fn plan(
         &self,
         state: &MetaState,
         class: Class,
         chunks: u32,
         chunk_shift: u8,
         prefer: Option<NodeId>,
+        placement: &Placement,
     ) -> Result<Plan, AdminRefusal> {
-        self.place_new(state, class, chunks, |placer| {
+        self.place_new(state, class, chunks, placement, |placer| {
             placer.plan(class.copies, chunks, 1 << chunk_shift, prefer)
         })
     }
@@ -581,7 +587,7 @@ fn snapshot_command(state: &MetaState, request: AdminRequest) -> Result<Op, Admi
 }
 
 /// The result of handling an administrative request: an immediate response, or a command to propose.
-enum Decided {
+pub(crate) enum Decided {
     Answer(AdminResponse),
     Command(Op),
 }

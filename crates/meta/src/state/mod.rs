@@ -23,6 +23,7 @@ pub mod event;
 mod index;
 pub mod model;
 mod persist;
+pub mod pools;
 pub mod provisioning;
 pub mod recovery;
 pub mod rows;
@@ -91,6 +92,7 @@ pub struct MetaState {
     access: access::Access,
     web: access::web::Web,
     usages: BTreeMap<VolumeId, provisioning::Usage>,
+    pools: pools::Pools,
     pub(crate) index: Index,
     /// The rows changed by the command being applied.
     dirty: BTreeSet<Key>,
@@ -126,6 +128,7 @@ impl PartialEq for MetaState {
             && self.access == other.access
             && self.web == other.web
             && self.usages == other.usages
+            && self.pools == other.pools
             && self.index == other.index
     }
 }

@@ -598,6 +598,13 @@ pub enum JobKind {
     },
     /// Moves replicas from fuller drives to emptier ones.
     Balance,
+    /// Moves the misplaced replicas of all branches of a volume to where its placement says.
+    MoveVolume {
+        /// The volume to move.
+        volume: VolumeId,
+    },
+    /// Moves the replicas of other pools off the drives that have changed pools.
+    PoolChange,
 }
 impl JobKind {
     /// Returns the name shown to administrators.
@@ -608,6 +615,8 @@ impl JobKind {
             JobKind::Shrink { .. } => "shrink",
             JobKind::DrainNode { .. } | JobKind::DrainDrive { .. } => "drain",
             JobKind::Balance => "balance",
+            JobKind::MoveVolume { .. } => "move",
+            JobKind::PoolChange => "pool-change",
         }
     }
 }
@@ -647,7 +656,7 @@ impl JobState {
 pub struct Job {
     /// The work to do.
     pub kind: JobKind,
-    /// The branch that the job works on. 0 for drain and balance jobs.
+    /// The branch that the job works on. 0 for jobs that move replicas.
     pub branch: BranchId,
     /// The name of the volume, node or drive when the job started.
     pub name: String,
@@ -657,7 +666,7 @@ pub struct Job {
     pub started_ms: u64,
     /// When the job ended. 0 while it runs.
     pub ended_ms: u64,
-    /// For a drain, the number of replicas to move when it started.
+    /// For a drain or a move, the number of replicas to move when it started.
     pub replicas: u64,
 }
 

@@ -29,6 +29,9 @@ impl MetaState {
             Key::PolicyUse(v, p) => self.policy_bindings.get(&(v, p)).map(encode),
             Key::Quota(v) => self.quotas.get(&v).map(encode),
             Key::Usage(v) => self.usages.get(&v).map(encode),
+            Key::Pools => self.has_pools().then(|| encode(&self.pools.names)),
+            Key::DrivePool(d) => self.pools.drives.get(&d).map(encode),
+            Key::Placement(v) => self.pools.volumes.get(&v).map(encode),
             Key::Branch(b) => self.branches.get(&b).map(encode),
             Key::Chunks(b, page) => self.chunks.get(&b)?.row(page),
             Key::Staleness(b, page) => self.staleness.get(&(b, page)).map(encode),
@@ -79,6 +82,9 @@ impl MetaState {
             .chain(self.has_access_row().then_some(Key::Access))
             .chain((!self.web.is_empty()).then_some(Key::Web))
             .chain(self.usages.keys().map(|v| Key::Usage(*v)))
+            .chain(self.has_pools().then_some(Key::Pools))
+            .chain(self.pools.drives.keys().map(|d| Key::DrivePool(*d)))
+            .chain(self.pools.volumes.keys().map(|v| Key::Placement(*v)))
             .map(|k| Row {
                 table: k.table(),
                 key: k.bytes(),
@@ -121,6 +127,9 @@ impl MetaState {
         if !state.usages.keys().all(|volume| state.volumes.contains_key(volume)) {
             return Err(LoadError::Inconsistent("an unknown volume is published or retired"));
         }
+        if !state.pools_are_consistent() {
+            return Err(LoadError::Inconsistent("a placement refers to a missing pool, drive or volume"));
+        }
         state.changelog = ChangeLog::starting_at(state.header.applied);
         Ok(state)
     }
@@ -138,6 +147,9 @@ impl MetaState {
             Key::Quota(v) => drop(self.quotas.insert(v, decode(value)?)),
             Key::Usage(v) => drop(self.usages.insert(v, decode(value)?)),
             Key::Branch(b) => drop(self.branches.insert(b, decode(value)?)),
+            Key::Pools => self.pools.names = decode(value)?,
+            Key::DrivePool(d) => drop(self.pools.drives.insert(d, decode(value)?)),
+            Key::Placement(v) => drop(self.pools.volumes.insert(v, decode(value)?)),
             Key::Chunks(..) => return None,
             Key::Staleness(b, page) => drop(self.staleness.insert((b, page), decode(value)?)),
             Key::Garbage(d, b, page) => drop(self.garbage.insert((d, b, page), decode(value)?)),
@@ -329,6 +341,7 @@ impl MetaState {
             assert!(s.state == SnapshotState::Sealing || *g < open, "{id} {g}: sealed but still writable");
         }
         self.check_staleness();
+        assert!(self.pools_are_consistent(), "a placement refers to a missing pool, drive or volume");
         let mut fresh = self.clone();
         fresh.rebuild_index().expect("the rows are consistent");
         assert_eq!(fresh.index, self.index, "the index is out of date");

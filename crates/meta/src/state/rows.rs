@@ -63,10 +63,16 @@ pub enum Table {
     Usages = 42,
     /// The single row of API tokens and the webhook.
     Web = 43,
+    /// The single row with the names of the pools.
+    Pools = 48,
+    /// The pool and the media type of a drive, by drive.
+    DrivePools = 49,
+    /// Placements other than the default, by volume.
+    Placements = 50,
 }
 impl Table {
     /// Every table.
-    pub const ALL: [Table; 25] = [
+    pub const ALL: [Table; 28] = [
         Table::Header,
         Table::Settings,
         Table::Nodes,
@@ -92,6 +98,9 @@ impl Table {
         Table::Access,
         Table::Usages,
         Table::Web,
+        Table::Pools,
+        Table::DrivePools,
+        Table::Placements,
     ];
     /// Returns the table with the given on-disk number.
     pub fn from_number(n: u8) -> Option<Table> {
@@ -166,6 +175,9 @@ pub(crate) enum Key {
     Removed(DriveId),
     Access,
     Usage(VolumeId),
+    Pools,
+    DrivePool(DriveId),
+    Placement(VolumeId),
     Web,
 }
 
@@ -192,6 +204,9 @@ impl Key {
             Key::Quota(_) => Table::Quotas,
             Key::Access => Table::Access,
             Key::Web => Table::Web,
+            Key::Pools => Table::Pools,
+            Key::DrivePool(_) => Table::DrivePools,
+            Key::Placement(_) => Table::Placements,
             Key::Usage(_) => Table::Usages,
             Key::Recovery => Table::Recovery,
             Key::Frozen(_) => Table::Frozen,
@@ -202,10 +217,12 @@ impl Key {
 
     pub(crate) fn bytes(self) -> Vec<u8> {
         match self {
-            Key::Head | Key::Settings | Key::Recovery | Key::Access | Key::Web => vec![0],
+            Key::Head | Key::Settings | Key::Pools | Key::Recovery | Key::Access | Key::Web => vec![0],
             Key::Node(n) => n.0.to_be_bytes().to_vec(),
-            Key::Drive(d) | Key::Removed(d) => d.0.to_be_bytes().to_vec(),
-            Key::Volume(v) | Key::Trash(v) | Key::Quota(v) | Key::Usage(v) => v.0.to_be_bytes().to_vec(),
+            Key::Drive(d) | Key::Removed(d) | Key::DrivePool(d) => d.0.to_be_bytes().to_vec(),
+            Key::Volume(v) | Key::Trash(v) | Key::Placement(v) | Key::Quota(v) | Key::Usage(v) => {
+                v.0.to_be_bytes().to_vec()
+            }
             Key::Branch(b) | Key::Frozen(b) => b.0.to_be_bytes().to_vec(),
             Key::Found(b, d) => [b.0.to_be_bytes(), d.0.to_be_bytes()].concat(),
             Key::Chunks(b, page) | Key::Staleness(b, page) => {
@@ -258,6 +275,9 @@ impl Key {
             Table::Jobs => Key::Job(JobId(be64(key)?)),
             Table::Access => Key::Access,
             Table::Web => Key::Web,
+            Table::Pools => Key::Pools,
+            Table::DrivePools => Key::DrivePool(DriveId(be64(key)?)),
+            Table::Placements => Key::Placement(VolumeId(be64(key)?)),
             Table::Usages => Key::Usage(VolumeId(be64(key)?)),
             Table::Recovery => Key::Recovery,
             Table::Frozen => Key::Frozen(BranchId(be64(key)?)),

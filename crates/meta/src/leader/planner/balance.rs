@@ -275,11 +275,14 @@ impl Service {
         if kind == JobKind::Balance {
             let reason = match (conditions.down.is_subset(&conditions.out), state.index.moves.len()) {
                 (false, _) => "paused until all nodes and drives are up",
-                (true, 2..) => "paused until running drains have finished",
+                (true, 2..) => "paused until running drains and moves have finished",
                 _ if self.progress.stalled(self.now, id).is_some() => "paused while volumes are degraded",
                 _ => "",
             };
             return reason.to_owned();
+        }
+        if let Some(problem) = self.relocation_problem(state, kind) {
+            return problem;
         }
         let drives: BTreeSet<DriveId> = state.drained_drives(kind).into_iter().collect();
         let capacity = self.capacity_to_evacuate(state, &conditions, &drives);
@@ -291,7 +294,8 @@ impl Service {
         }
         let Some(idle) = self.progress.stalled(self.now, id) else { return String::new() };
         let on = drives.iter().filter_map(|d| state.index.uses.get(d)).flat_map(|u| u.keys());
-        let waits = on.filter_map(|b| {
+        let relocating = state.relocating_branches(kind);
+        let waits = on.chain(&relocating).filter_map(|b| {
             let row = state.branches().get(b)?;
             let reason = match self.session_status(*b, row) {
                 None => "it has no session".to_owned(),

@@ -3,7 +3,7 @@
 //! Status output uses this so that it does not announce a rebuild that cannot happen. It applies the same
 //! per-chunk test as the planner.
 
-use crate::leader::planner::placement::Placer;
+use crate::leader::planner::relocate::Placers;
 use crate::leader::planner::{ChunkAssessment, DriveConditions};
 use crate::leader::requests::nodes_and_zones;
 use crate::leader::service::Service;
@@ -49,12 +49,13 @@ impl Service {
     ) -> Capacity {
         let out = conditions.out.union(lost).copied().collect();
         let without = DriveConditions { out, mass_failure: false, ..conditions.clone() };
-        let placer = Placer::new(self.candidates(state, 1));
+        let mut placers = Placers::new(self.candidates(state, 1));
         let mut capacity = Capacity::default();
         for branch in branches {
             let (Some(row), Some(chunks)) = (state.branches().get(branch), state.chunks(*branch)) else {
                 continue;
             };
+            let (placer, without) = (placers.of(state, *branch), without.for_branch(state, *branch));
             let concerns = |p: &u32| match lost.is_empty() {
                 true => chunks.page_unhealthy(*p) > 0,
                 false => lost.iter().any(|d| chunks.page_has_drive(*p, *d)),

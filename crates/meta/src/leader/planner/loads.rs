@@ -1,6 +1,7 @@
 //! Chooses the moves of a balance job, from the usage and the number of replicas of each drive.
 //!
-//! There are two kinds of move. Both keep a chunk on a copyset, or stay within one node.
+//! There are two kinds of move. Both stay within a pool, and either keep a chunk on a copyset or stay within
+//! one node.
 //!
 //! - A *move for space* takes a large replica to a drive that is clearly emptier afterwards than the source
 //!   was before. Each one lowers the higher of two fill levels, so these moves come to an end, and the
@@ -8,10 +9,12 @@
 //! - A *move for count* evens out the number of replicas per byte of capacity, which spreads the I/O and the
 //!   future growth of thin volumes. It never makes the target so full that a move for space would undo it.
 
-use crate::leader::planner::placement::{Candidate, Placer};
+use crate::leader::planner::placement::Candidate;
+use crate::leader::planner::relocate::placer_in;
 use crate::leader::service::Service;
 use crate::state::MetaState;
 use crate::state::chunks::is_healthy;
+use crate::state::pools::Placement;
 use proto::control::{LARGEST_REPLICAS_MAX, ReplicaSize};
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, NodeId};
 use std::cmp::Reverse;
@@ -75,8 +78,8 @@ pub(super) struct Loads<'a> {
     service: &'a Service,
     state: &'a MetaState,
     drives: BTreeMap<DriveId, Load<'a>>,
-    /// The copysets for each number of copies, computed on demand.
-    sets: BTreeMap<u8, BTreeSet<Vec<NodeId>>>,
+    /// The copysets for each placement and number of copies, computed on demand.
+    sets: BTreeMap<(Placement, u8), BTreeSet<Vec<NodeId>>>,
     chosen: Vec<ReplicaMove>,
 }
 
@@ -185,13 +188,17 @@ impl<'a> Loads<'a> {
             return;
         }
         let (state, drives) = (self.state, &self.drives);
-        let sets = &*self.sets.entry(copies).or_insert_with(|| copysets(state, drives, copies));
+        let placement = state.branch_placement(branch);
+        let entry = self.sets.entry((placement.clone(), copies));
+        let sets = &*entry.or_insert_with(|| copysets(state, drives, &placement, copies));
         let fits = |target: &Load| {
             let others = config.members.iter().filter(|member| member.location.drive != from);
             let mut set: Vec<NodeId> =
                 others.map(|member| member.location.node).chain([target.node]).collect();
             set.sort_unstable();
             config.member(target.drive).is_none()
+                && state.pool_of(target.drive) == state.pool_of(from)
+                && state.allows(&placement, target.drive)
                 && !balance.has_left(branch, chunk, target.drive)
                 && (target.node == drives[&from].node || sets.contains(&set))
         };
@@ -213,9 +220,14 @@ impl<'a> Loads<'a> {
     }
 }
 
-/// Returns the copysets of all drives in service. Full drives take part, because the other replicas of a chunk
+/// Returns the copysets of the placement's drives in service. Full drives take part, because the other replicas of a chunk
 /// stay where they are, and they are likely to be on full drives too.
-fn copysets(state: &MetaState, drives: &BTreeMap<DriveId, Load>, copies: u8) -> BTreeSet<Vec<NodeId>> {
+fn copysets(
+    state: &MetaState,
+    drives: &BTreeMap<DriveId, Load>,
+    placement: &Placement,
+    copies: u8,
+) -> BTreeSet<Vec<NodeId>> {
     let candidate = |load: &Load| Candidate {
         drive: load.drive,
         node: load.node,
@@ -223,5 +235,5 @@ fn copysets(state: &MetaState, drives: &BTreeMap<DriveId, Load>, copies: u8) -> 
         free: load.capacity.saturating_sub(load.used),
         load: load.replicas,
     };
-    Placer::new(drives.values().map(candidate).collect()).copysets(copies)
+    placer_in(state, placement, drives.values().map(candidate).collect()).copysets(copies)
 }

@@ -15,11 +15,13 @@ pub(super) mod capacity;
 mod loads;
 pub mod placement;
 mod provision;
+pub(super) mod relocate;
 mod versions;
 
 use crate::api::command::{Op, PlaceItem, PruneItem};
 use crate::leader::planner::balance::Balance;
 use crate::leader::planner::placement::Placer;
+use crate::leader::planner::relocate::{Placers, Relocation};
 use crate::leader::requests::nodes_and_zones;
 use crate::leader::service::{ProposalKey, Service};
 use crate::leader::status::progress::ResyncWatchdog;
@@ -124,6 +126,8 @@ pub(crate) struct DriveConditions {
     pub(crate) mass_failure: bool,
     /// Set while planning a branch whose resync has stalled. Its stale replicas are then replaced.
     pub(crate) stalled: bool,
+    /// While planning a branch with one copy per zone, the zones of its drives that are in their place.
+    pub(crate) zones: BTreeMap<DriveId, String>,
 }
 
 impl Service {
@@ -153,6 +157,7 @@ impl Service {
             down: state.drives_down().into_iter().collect(),
             mass_failure,
             stalled: false,
+            zones: BTreeMap::new(),
         }
     }
 
@@ -178,7 +183,7 @@ impl Service {
             self.fill_queue(state, &conditions);
             self.planner.next_scan = Time::NEVER;
         }
-        let mut placer = Placer::new(self.candidates(state, 1));
+        let mut placers = Placers::new(self.candidates(state, 1));
         let queue: Vec<BranchId> = self.planner.queue.iter().copied().collect();
         let mut planned = 0;
         for branch in queue {
@@ -190,7 +195,7 @@ impl Service {
             planned += 1;
             self.planner.queue.remove(&branch);
             self.planner.planned.insert(branch, self.now);
-            self.plan_branch(state, branch, &conditions, &mut placer);
+            self.plan_branch(state, branch, &conditions.for_branch(state, branch), placers.of(state, branch));
         }
         self.planner.next_check = self.now + QUEUE_INTERVAL;
         self.forget(state);
@@ -251,6 +256,9 @@ impl Service {
         more.extend(state.index.unhealthy.iter().chain(on_out).chain(assigned).chain(session_down));
         more.extend(self.planner.wanted.keys());
         more.extend(self.planner.balance.wanted());
+        more.extend(
+            state.index.moves.iter().flat_map(|job| state.relocating_branches(state.jobs()[job].kind)),
+        );
         more.extend(&state.index.sealing);
         more.extend(&state.index.unclosed);
         more.extend(state.index.jobs.keys());
@@ -329,6 +337,9 @@ impl Service {
         if !self.is_in_flight(ProposalKey::Branch(branch)) {
             self.propose_moves(state, branch, row);
         }
+        if !self.is_in_flight(ProposalKey::Branch(branch)) {
+            self.propose_relocations(state, branch, placer);
+        }
         // If no other drive can take the stalled replicas, a session on another node may make progress.
         let restart = stalled && kind == SessionKind::Maintenance;
         if restart && !self.is_in_flight(ProposalKey::Branch(branch)) {
@@ -399,7 +410,8 @@ impl Service {
         let ordered = self.planner.wanted.contains_key(&branch)
             || self.planner.balance.wants(branch)
             || self.needs_repair(state, branch)
-            || self.needs_comparison(state, branch);
+            || self.needs_comparison(state, branch)
+            || Relocation::of(state, branch).is_some_and(|relocation| relocation.can_proceed(placer));
         if row.pending_placement().is_some() || to_seal || job || ordered {
             return true;
         }
@@ -608,7 +620,9 @@ pub(crate) struct ChunkAssessment {
 impl ChunkAssessment {
     pub(crate) fn of(config: &Configuration, copies: u8, conditions: &DriveConditions) -> ChunkAssessment {
         let copies = usize::from(copies);
-        let is_out = |m: &Member| conditions.out.contains(&m.location.drive);
+        let is_out = |m: &Member| {
+            conditions.out.contains(&m.location.drive) || conditions.is_duplicate(config, copies, m)
+        };
         // A stale member that cannot be resynced does not count as a copy.
         let cannot_resync = |m: &Member| {
             let lost = is_out(m) || conditions.full.contains(&m.location.drive) || conditions.stalled;
@@ -638,10 +652,9 @@ impl ChunkAssessment {
             .map(|m| m.location.drive);
         let missing = config.number.0 > 0 && kept.len() < copies;
         let apart = |m: &&Member| {
-            !config
-                .members
-                .iter()
-                .any(|o| kept.contains(&o.location.drive) && o.location.node == m.location.node)
+            let (node, drive) = (m.location.node, m.location.drive);
+            let mut others = config.members.iter().map(|o| o.location).filter(|o| kept.contains(&o.drive));
+            !others.any(|o| o.node == node || conditions.share_zone(o.drive, drive))
         };
         let stays = config
             .members
@@ -695,6 +708,7 @@ mod tests {
             down: BTreeSet::new(),
             mass_failure: false,
             stalled: false,
+            zones: BTreeMap::new(),
         };
         let assessment =
             |members| ChunkAssessment::of(&Configuration { number: ConfigNumber(5), members }, 3, &fine);

@@ -1,6 +1,7 @@
 //! Chooses drives for replicas. This is a pure function of the candidate drives' free space and load.
 //!
-//! The replicas of a chunk go on distinct nodes, and in distinct zones if there are enough zones.
+//! The replicas of a chunk go on distinct nodes, and in distinct zones if there are enough zones. With strict
+//! zones, a replica that has no zone of its own is not placed at all.
 //!
 //! Only a small number of node combinations, the *copysets*, is used. If a large cluster used every
 //! combination, any three simultaneous node failures would lose some chunk. The copysets are sliding windows
@@ -51,7 +52,7 @@ impl Candidate {
 /// There are fewer usable nodes than copies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TooFewNodes {
-    /// The number of nodes with a usable drive.
+    /// The number of nodes with a usable drive, or of their zones if zones are strict.
     pub have: u32,
 }
 
@@ -61,6 +62,8 @@ pub struct Placer {
     candidates: Vec<Candidate>,
     /// For each node, the indexes of its drives in `candidates`.
     nodes: BTreeMap<NodeId, Vec<usize>>,
+    /// If zones are strict, the zone of every node, including those without a candidate.
+    strict_zones: Option<BTreeMap<NodeId, String>>,
 }
 
 impl Placer {
@@ -72,7 +75,28 @@ impl Placer {
         for (i, c) in candidates.iter().enumerate() {
             nodes.entry(c.node).or_default().push(i);
         }
-        Placer { candidates, nodes }
+        Placer { candidates, nodes, strict_zones: None }
+    }
+
+    /// Forbids two replicas of a chunk in one zone. `zones` has the zone of every node of the cluster.
+    #[must_use]
+    pub fn with_strict_zones(self, zones: BTreeMap<NodeId, String>) -> Placer {
+        Placer { strict_zones: Some(zones), ..self }
+    }
+
+    /// Returns whether the node may hold a replica beside those on the nodes `others`.
+    fn is_apart(&self, node: NodeId, others: &[NodeId]) -> bool {
+        match &self.strict_zones {
+            Some(zones) => others.iter().all(|other| zones.get(other) != zones.get(&node)),
+            None => !others.contains(&node),
+        }
+    }
+
+    fn count_domains(&self) -> usize {
+        match self.strict_zones {
+            Some(_) => self.nodes.keys().map(|n| self.zone(*n)).collect::<BTreeSet<_>>().len(),
+            None => self.nodes.len(),
+        }
     }
 
     fn zone(&self, node: NodeId) -> &str {
@@ -83,7 +107,7 @@ impl Placer {
     /// zones.
     fn use_zones(&self, copies: u8) -> bool {
         let zones: BTreeSet<&str> = self.nodes.keys().map(|n| self.zone(*n)).collect();
-        !zones.contains("") && zones.len() >= usize::from(copies)
+        self.strict_zones.is_some() || (!zones.contains("") && zones.len() >= usize::from(copies))
     }
 
     /// Returns the copysets: the sorted sets of nodes that may store a chunk together.
@@ -111,7 +135,7 @@ impl Placer {
     }
 
     /// Returns the number of adjacent chunks that share their drives.
-    fn run(&self, chunk_bytes: u64) -> usize {
+    pub(crate) fn run(&self, chunk_bytes: u64) -> usize {
         let free = self.candidates.iter().map(|c| c.free).min().unwrap_or(0);
         usize::try_from(RUN_BYTES.min(free / RUN_SHARE) / chunk_bytes).unwrap_or(1).max(1)
     }
@@ -131,7 +155,7 @@ impl Placer {
     ) -> Result<Plan, TooFewNodes> {
         let mut sets: Vec<Vec<NodeId>> = self.copysets(copies).into_iter().collect();
         if sets.is_empty() {
-            return Err(TooFewNodes { have: u32::try_from(self.nodes.len()).unwrap_or(u32::MAX) });
+            return Err(TooFewNodes { have: u32::try_from(self.count_domains()).unwrap_or(u32::MAX) });
         }
         if let Some(p) = prefer.filter(|p| self.nodes.contains_key(p)) {
             sets.retain(|s| s.contains(&p));
@@ -190,6 +214,10 @@ impl Placer {
         let mut colocated: Vec<Option<u16>> = Vec::with_capacity(chunks as usize);
         for i in 0..chunks as usize {
             let group = like.get(i).and_then(|drives| same_drives(&locations, copies, drives, prefer));
+            let group = group.filter(|group| {
+                let nodes: Vec<NodeId> = group.iter().map(|drive| locations[drive]).collect();
+                (1..nodes.len()).all(|i| self.is_apart(nodes[i], &nodes[..i]))
+            });
             let number = group.and_then(|group| {
                 let next = u16::try_from(plan.groups.len()).expect("limited to half of the u16 range");
                 if let Some(n) = numbers.get(&group) {
@@ -252,27 +280,51 @@ impl Placer {
         zones: &[String],
         excluded: &[DriveId],
     ) -> Option<DriveId> {
-        let neighbours: BTreeSet<NodeId> = sets
-            .iter()
-            .filter(|s| others.iter().filter(|o| s.contains(o)).count() + 1 >= s.len())
-            .flatten()
-            .copied()
-            .collect();
+        let near = sets.iter().filter(|s| others.iter().filter(|o| s.contains(o)).count() + 1 >= s.len());
+        self.place_among(&near.flatten().copied().collect(), others, zones, excluded)
+    }
+
+    /// Like [`Placer::place_replica`] for a chunk that may need several more replicas. It prefers the nodes that share
+    /// a copyset with all of `others`.
+    pub(crate) fn place_towards_copyset(
+        &mut self,
+        sets: &BTreeSet<Vec<NodeId>>,
+        others: &[NodeId],
+        zones: &[String],
+        excluded: &[DriveId],
+    ) -> Option<DriveId> {
+        let near = sets.iter().filter(|s| others.iter().all(|o| s.contains(o)));
+        self.place_among(&near.flatten().copied().collect(), others, zones, excluded)
+    }
+
+    /// Accounts for one more replica on the drive.
+    pub(crate) fn add_load(&mut self, drive: DriveId) {
+        self.candidates.iter_mut().filter(|c| c.drive == drive).for_each(|c| c.load += 1);
+    }
+
+    fn place_among(
+        &mut self,
+        neighbours: &BTreeSet<NodeId>,
+        others: &[NodeId],
+        zones: &[String],
+        excluded: &[DriveId],
+    ) -> Option<DriveId> {
         let best = self
             .candidates
-            .iter_mut()
-            .filter(|c| !others.contains(&c.node) && !excluded.contains(&c.drive))
+            .iter()
+            .filter(|c| self.is_apart(c.node, others) && !excluded.contains(&c.drive))
             .max_by_key(|c| {
                 let apart = c.zone.is_empty() || !zones.contains(&c.zone);
                 (apart, neighbours.contains(&c.node), c.score(), std::cmp::Reverse(c.drive))
-            })?;
-        best.load += 1;
-        Some(best.drive)
+            })?
+            .drive;
+        self.add_load(best);
+        Some(best)
     }
 
-    /// Returns whether a `usable` candidate exists on a node that is not in `others`.
+    /// Returns whether a `usable` candidate exists that is apart from the nodes `others`.
     pub fn has_candidate(&self, others: &[NodeId], usable: impl Fn(DriveId) -> bool) -> bool {
-        self.candidates.iter().any(|c| !others.contains(&c.node) && usable(c.drive))
+        self.candidates.iter().any(|c| self.is_apart(c.node, others) && usable(c.drive))
     }
 }
 

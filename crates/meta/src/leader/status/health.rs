@@ -9,6 +9,7 @@ use crate::api::refusal_text::abbreviate;
 use crate::api::view::{ClusterView, Health, HealthCheck, total};
 use crate::leader::planner::DriveConditions;
 use crate::leader::planner::capacity::Capacity;
+use crate::leader::pools::misplaced_check;
 use crate::leader::service::Service;
 use crate::leader::status::overcommit::capacity_check;
 use crate::state::MetaState;
@@ -50,6 +51,7 @@ impl Service {
         self.stall_checks(state, &mut checks);
         self.volume_checks(&totals, &mut checks);
         checks.extend(unreplicated_check(state));
+        checks.extend(misplaced_check(state));
         self.node_checks(state, &conditions, &mut checks);
         checks.extend(maintenance_checks(state));
         self.drive_checks(state, &conditions, &mut checks);

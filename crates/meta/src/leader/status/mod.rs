@@ -163,6 +163,8 @@ impl Service {
             volumes: state.index.uses.get(&id).map_or(0, |u| u32::try_from(u.len()).unwrap_or(u32::MAX)),
             bad_blocks: self.bad_blocks_on(state, id).iter().map(|d| u64::from(d.blocks)).sum(),
             scrub_percent: self.liveness.drive(drive.node, id).map(|s| s.scrub_percent),
+            pool: state.has_pools().then(|| state.pool_of(id).to_owned()),
+            media: state.media_of(id),
         }
     }
 
@@ -243,6 +245,7 @@ impl Service {
             class: row.class,
             min_in_force: row.min_in_force,
             inherited_copies: state.inherited_copies(volume.branch),
+            placement: state.placement_view(id),
             phase: row.phase,
             created_ms: volume.created_ms,
             state: volume_state(state, volume.branch, &survey).to_owned(),

@@ -143,6 +143,7 @@ impl Service {
                 .iter()
                 .filter_map(|d| state.index.uses.get(d))
                 .flat_map(|u| u.keys().copied())
+                .chain(state.relocating_branches(kind))
                 .collect(),
         };
         let reported = on.iter().filter_map(|b| self.session_status(*b, state.branches().get(b)?));
@@ -164,7 +165,7 @@ impl Service {
             u64::try_from(used * u128::from(present) / u128::from((present + garbage).max(1)))
                 .unwrap_or(u64::MAX)
         };
-        state.drained_drives(kind).into_iter().map(one).sum()
+        state.drained_drives(kind).into_iter().map(one).sum::<u64>() + self.bytes_to_relocate(state, kind)
     }
 }
 

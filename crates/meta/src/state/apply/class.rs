@@ -42,7 +42,7 @@ impl MetaState {
             return Err(AdminRefusal::NotReady { name });
         }
         if class.copies > old.copies {
-            self.check_enough_nodes(class.copies)?;
+            self.check_placement(&self.placement(id), class.copies)?;
         } else if class.copies < old.copies {
             self.check_clones_allow(id, &name, class.copies)?;
         }
@@ -69,10 +69,12 @@ impl MetaState {
     pub(crate) fn raised_copies(&self, branch: BranchId) -> Option<u8> {
         let row = self.branches.get(&branch)?;
         let may_change = row.class.awaits_nodes() && row.phase == Phase::Ready && !self.is_frozen(branch);
-        may_change.then(|| self.automatic_copies()).filter(|copies| *copies > row.class.copies)
+        may_change
+            .then(|| self.automatic_copies_in(&self.placement(row.volume)))
+            .filter(|copies| *copies > row.class.copies)
     }
 
-    /// Returns the number of copies that a volume gets unless the administrator chooses one.
+    /// Returns the most automatic copies that any placement can have.
     pub(crate) fn automatic_copies(&self) -> u8 {
         u8::try_from(self.storage_nodes().len()).unwrap_or(u8::MAX).clamp(1, COPIES_DEFAULT)
     }
@@ -81,17 +83,6 @@ impl MetaState {
     /// return.
     fn storage_nodes(&self) -> BTreeSet<NodeId> {
         self.drives.values().filter(|drive| self.is_in_service(drive)).map(|drive| drive.node).collect()
-    }
-
-    /// Checks that `copies` nodes can hold a replica.
-    fn check_enough_nodes(&self, copies: u8) -> Result<(), AdminRefusal> {
-        let nodes = self.storage_nodes();
-        if nodes.len() >= usize::from(copies) {
-            return Ok(());
-        }
-        let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-        let (have, nodes) = (count(nodes.len()), count(self.nodes.len()));
-        Err(AdminRefusal::TooFewDomains { need: copies, have, nodes, full: 0 })
     }
 
     /// Returns whether the drive is meant to receive replicas, even if it is down or full at present.

@@ -107,7 +107,9 @@ impl MetaState {
         }
         let geometry = Geometry { size, chunk_shift: self.branches[&point.0].geometry.chunk_shift };
         self.check_plan(plan, geometry.chunks(), class.copies)?;
+        let placement = self.placement(volume);
         let (volume, branch) = self.add_volume(at, name, geometry, class, Some(level), plan);
+        self.set_initial_placement(volume, placement);
         if hidden {
             // The parent link now retains the generation, so the retention lists do not change.
             self.remove_snapshot(point.0, point.1);
@@ -195,6 +197,7 @@ impl MetaState {
         let (class, size) = (row.class, self.snapshots[&point].size);
         let geometry = Geometry { size, chunk_shift: row.geometry.chunk_shift };
         self.check_plan(plan, geometry.chunks(), class.copies)?;
+        self.check_plan_in(plan, &self.placement(volume))?;
         let level = Level { branch: point.0, generation: point.1, size };
         let new = self.add_branch(at, volume, geometry, class, Some(level), plan);
         self.volumes.get_mut(&volume).expect("checked above").branch = new;

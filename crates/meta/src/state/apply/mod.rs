@@ -45,6 +45,7 @@ impl MetaState {
             Op::Provision { volume, action } => {
                 Response::Admin(self.dispatch_provisioning(at, *volume, action))
             }
+            Op::Pools(op) => Response::Admin(self.dispatch_pools(at, op)),
             Op::Tick => Response::Internal(true),
             Op::NodeBuild { node, build } => Response::Admin(self.apply_node_build(*node, build)),
             Op::LevelRaise { to } => Response::Internal(self.apply_level_raise(at, *to)),

@@ -320,7 +320,14 @@ impl MetaState {
         true
     }
 
-    fn apply_drive_add(&mut self, at: u64, node: NodeId, id: DriveId, capacity: u64, path: &str) -> Decision {
+    pub(crate) fn apply_drive_add(
+        &mut self,
+        at: u64,
+        node: NodeId,
+        id: DriveId,
+        capacity: u64,
+        path: &str,
+    ) -> Decision {
         if !self.nodes.contains_key(&node) {
             return Err(no_node(node));
         }
@@ -547,6 +554,7 @@ impl MetaState {
         self.forget_garbage(id);
         self.drop_drive_lists(id);
         self.forget_inventory(id);
+        self.forget_drive_pool(id);
         self.drives.remove(&id);
         self.mark_dirty(Key::Drive(id));
         self.removed.insert(id, at);

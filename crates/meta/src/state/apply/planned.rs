@@ -43,9 +43,11 @@ impl MetaState {
     fn apply_place(&mut self, at: u64, branch: BranchId, epoch: Epoch, items: &[PlaceItem]) -> bool {
         let Some(copies) = self.copies_if_current(branch, epoch) else { return false };
         let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
+        let placement = self.branch_placement(branch);
         for item in items {
             let Some(mut config) = self.configuration(branch, item.chunk) else { continue };
-            let usable = self.drives.get(&item.drive).is_some_and(|d| !d.rolled_back && !d.retired);
+            let usable = self.drives.get(&item.drive).is_some_and(|d| !d.rolled_back && !d.retired)
+                && (config.member(item.drive).is_some() || self.allows(&placement, item.drive));
             if config.number != item.from
                 || config.number == ConfigNumber(0)
                 || new.contains_key(&item.chunk)

@@ -112,6 +112,7 @@ impl MetaState {
         }
         self.forget_policies(id);
         self.forget_grants(id);
+        self.forget_placement(at, id);
         self.set_usage(id, None);
         // Newest first, because a fork must be erased before its parent.
         let branches: Vec<BranchId> = self.branches_of(id).rev().collect();

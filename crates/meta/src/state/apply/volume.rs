@@ -303,6 +303,7 @@ impl MetaState {
         let geometry = Geometry { size: to, ..row.geometry };
         let added = geometry.chunks().saturating_sub(old_chunks);
         self.check_plan(plan, added, row.class.copies)?;
+        self.check_plan_in(plan, &self.placement(id))?;
         let row = self.branches.get_mut(&branch).expect("looked up above");
         row.geometry = geometry;
         if added > 0 {

@@ -218,6 +218,7 @@ impl MetaState {
         }
         self.chunks.insert(branch, chunks);
         self.keep_added_copies(branch, &found.chunks);
+        self.recover_pool(at, branch);
         let epoch = self.epoch_above(found.epoch.max(self.branches[&branch].epoch));
         let row = self.branches.get_mut(&branch).expect("the caller created or looked up the branch");
         if found.epoch > row.epoch {

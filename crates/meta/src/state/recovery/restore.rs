@@ -126,6 +126,9 @@ impl MetaState {
             (b.clean, b.loss_accepted) = (false, false);
         }
         self.snapshots.retain(|_, s| s.state == SnapshotState::Sealed);
+        for kind in Vec::from_iter(self.index.moves.iter().map(|job| self.jobs[job].kind)) {
+            self.end_relocation(kind, JobState::Aborted);
+        }
         for job in self.jobs.values_mut().filter(|j| j.state == JobState::Running) {
             (job.state, job.ended_ms) = (JobState::Aborted, at_ms);
         }

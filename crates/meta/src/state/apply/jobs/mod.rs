@@ -106,7 +106,9 @@ impl MetaState {
         match row.kind {
             JobKind::DrainNode { node } => return self.apply_node_drain(at, node, false),
             JobKind::DrainDrive { drive } => return self.apply_drive_retire(at, drive, false),
-            JobKind::Balance => self.end_move(at, JobKind::Balance, JobState::Cancelled),
+            kind @ (JobKind::Balance | JobKind::MoveVolume { .. } | JobKind::PoolChange) => {
+                self.end_move(at, kind, JobState::Cancelled);
+            }
             JobKind::Flatten | JobKind::Consolidate { .. } | JobKind::Shrink { .. } => {
                 let branch = row.branch;
                 self.end_job(at, branch, JobState::Cancelled);

@@ -1,4 +1,4 @@
-//! Jobs that move replicas: draining a node or drive, and balancing.
+//! Jobs that move replicas: draining a node or drive, balancing, and the two jobs of `state/pools`.
 //!
 //! The job's row only records the request and its end. The planner chooses the moves and sessions copy the
 //! data. A new replica is resynced before the old one is removed, so a move never reduces redundancy.
@@ -15,13 +15,14 @@ use crate::state::MetaState;
 use crate::state::changelog::Change;
 use crate::state::event::EventKind;
 use crate::state::model::{Job, JobKind, JobState};
+use crate::state::pools::PoolEvent;
 use crate::state::rows::Key;
 use proto::{BranchId, DriveId, JobId};
 
 impl JobKind {
     /// Returns whether the job moves replicas of many branches, rather than working on one branch.
     pub(crate) fn is_move(self) -> bool {
-        matches!(self, JobKind::DrainNode { .. } | JobKind::DrainDrive { .. } | JobKind::Balance)
+        !matches!(self, JobKind::Flatten | JobKind::Consolidate { .. } | JobKind::Shrink { .. })
     }
 }
 
@@ -39,9 +40,10 @@ impl MetaState {
             _ => Vec::new(),
         }
     }
-    /// Returns the number of replicas that remain on the drives being drained.
+    /// Returns the number of replicas that the job has yet to move. A balance job has none.
     pub(crate) fn replicas_to_move(&self, kind: JobKind) -> u64 {
-        self.drained_drives(kind).into_iter().map(|d| self.replicas_on(d)).sum()
+        let drained: u64 = self.drained_drives(kind).into_iter().map(|d| self.replicas_on(d)).sum();
+        drained + self.replicas_to_relocate(kind)
     }
 
     /// Starts a drain or balance job. If the same job is already running, its ID is returned.
@@ -72,6 +74,7 @@ impl MetaState {
         let Some(job) = self.running_move(kind) else { return };
         self.index.moves.remove(&job);
         self.close_job(at, job, state);
+        self.end_relocation(kind, state);
         self.record_change(Change::Nodes);
     }
 
@@ -87,6 +90,11 @@ impl MetaState {
         self.end_move(at, kind, JobState::Done);
         let event = match kind {
             JobKind::Balance => EventKind::Balanced,
+            JobKind::MoveVolume { volume } => EventKind::Pools(PoolEvent::Moved {
+                name: self.volume_label(volume),
+                to: self.placement(volume),
+            }),
+            JobKind::PoolChange => EventKind::Pools(PoolEvent::Cleared),
             _ => EventKind::Drained { of: self.jobs[&job].name.clone() },
         };
         self.log_event(at, event);

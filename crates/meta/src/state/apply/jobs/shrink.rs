@@ -154,7 +154,11 @@ impl MetaState {
             JobKind::Flatten => JobWork::Flatten,
             JobKind::Consolidate { onto } => JobWork::Consolidate { onto },
             JobKind::Shrink { from, to, discard } => JobWork::Shrink { from, to, discard },
-            JobKind::DrainNode { .. } | JobKind::DrainDrive { .. } | JobKind::Balance => return None,
+            JobKind::DrainNode { .. }
+            | JobKind::DrainDrive { .. }
+            | JobKind::Balance
+            | JobKind::MoveVolume { .. }
+            | JobKind::PoolChange => return None,
         };
         Some(JobAssignment { job, work })
     }
@@ -181,7 +185,11 @@ impl MetaState {
                 let still = row.geometry.size == from && to < from && row.phase == Phase::Ready;
                 still && row.parent_link().is_none() && row.guest().is_none() && row.sealing.is_none()
             }
-            JobKind::DrainNode { .. } | JobKind::DrainDrive { .. } | JobKind::Balance => false,
+            JobKind::DrainNode { .. }
+            | JobKind::DrainDrive { .. }
+            | JobKind::Balance
+            | JobKind::MoveVolume { .. }
+            | JobKind::PoolChange => false,
         }
     }
 }
