@@ -1,0 +1,151 @@
+//! Every action, and the callers that may perform it. An action that is not listed is denied to everyone.
+//!
+//! An action is a gRPC call, an HTTP route, or one of the constants below. The constants stand for the options of a
+//! call that need more than the call itself.
+
+use crate::{Principal, Rights, Role};
+
+/// Bypassing the trash, shrinking with loss of data, or rolling back without a safety snapshot.
+pub const ERASE: &str = "erase data";
+/// Overriding a safeguard, such as that of an attached volume or a protected snapshot.
+pub const FORCE: &str = "use force";
+/// Making a volume smaller.
+pub const SHRINK: &str = "shrink volumes";
+/// Protecting a snapshot when it is taken.
+pub const PROTECT: &str = "protect snapshots";
+/// Changing the quotas of a project, or the performance limits of a project or of its volumes.
+pub const SET_LIMITS: &str = "change the limits of a project or of its volumes";
+/// Cancelling a job that works on nodes or drives.
+pub const CANCEL_CLUSTER_JOB: &str = "cancel a drain or a balance job";
+/// Reading a daemon's recent log.
+pub const READ_LOG: &str = "read logs";
+/// Opening a volume or snapshot with NBD over TCP although the user has no grant for it.
+pub const OPEN_WITHOUT_GRANT: &str = "open volumes without a grant";
+
+/// A set of kinds of callers.
+type Callers = u16;
+
+const ANYONE: Callers = Callers::MAX;
+const NODE: Callers = 1 << 1;
+const METAD: Callers = 1 << 2;
+const ROOT: Callers = 1 << 3;
+/// Includes root on a host with a metad.
+const ADMIN: Callers = 1 << 4;
+const OPERATOR: Callers = 1 << 5;
+const VIEWER: Callers = 1 << 6;
+const PROJECT_ADMIN: Callers = 1 << 7;
+const PROJECT_OPERATOR: Callers = 1 << 8;
+const PROJECT_VIEWER: Callers = 1 << 9;
+/// With or without a project.
+const PROVISIONER: Callers = 1 << 10;
+/// Anonymous clients and users with the role `nbd`.
+const OTHER: Callers = 1;
+
+// Each role includes the ones below it.
+const CLUSTER_OPERATORS: Callers = ADMIN | OPERATOR;
+const CLUSTER_VIEWERS: Callers = CLUSTER_OPERATORS | VIEWER;
+const ALL_ADMINS: Callers = ADMIN | PROJECT_ADMIN;
+const ALL_OPERATORS: Callers = ALL_ADMINS | OPERATOR | PROJECT_OPERATOR;
+const ALL_VIEWERS: Callers = ALL_OPERATORS | VIEWER | PROJECT_VIEWER;
+
+#[rustfmt::skip]
+const TABLE: &[(Callers, &[&str])] = &[
+    // Reading. The members of a project see only its objects, and a provisioner only its own volumes.
+    (ALL_VIEWERS | PROVISIONER, &[
+        "Metad", "DescribeStorage", "ListVolumes", "ShowVolume", "WaitVolume", "ListSnapshots", "ShowSnapshot",
+    ]),
+    (ALL_VIEWERS, &[
+        "Status", "GetConfig", "ListNodes", "ShowNode", "ListTrash", "MeasureVolume", "ListPolicies", "ListJobs",
+        "ShowJob",
+    ]),
+    // These responses mix all projects, often in free text.
+    (CLUSTER_VIEWERS, &[
+        "ListEvents", "Sample", "ListMetads", "ListVersions", "CheckStop", "ListDrives", "ShowDrive", "ListOrphans",
+    ]),
+
+    // Changing volumes and snapshots.
+    (ALL_OPERATORS | PROVISIONER, &[
+        "CreateVolume", "CloneVolume", "ResizeVolume", "CreateSnapshots",
+        "PublishVolume", "UnpublishVolume", "ClaimVolume", "RetireVolume", "ReleaseSnapshot",
+    ]),
+    (ALL_OPERATORS, &[
+        "RenameVolume", "SetVolume", "DeleteVolume", "RestoreVolume", "RollbackVolume", "FlattenVolume",
+        "VerifyVolume", "MigrateVolume", "ReconnectVolume", "AttachPolicy", "CancelJob",
+        "RenameSnapshot", "DeleteSnapshot", "ProtectSnapshot", "LabelSnapshot", SHRINK, PROTECT,
+    ]),
+    (CLUSTER_OPERATORS, &["CreatePolicy", "DeletePolicy"]),
+    (ALL_ADMINS, &["PurgeVolume", "AcceptLoss", "PlanAcceptStale", "AcceptStale", "SetQuota", ERASE, FORCE]),
+
+    // NBD over TCP. Any user may open the volumes that are granted to it. A role in the whole cluster is not enough,
+    // so that the certificate of a person or of a tool does not give access to all data.
+    (PROJECT_ADMIN | PROJECT_OPERATOR, &[OPEN_WITHOUT_GRANT]),
+
+    // Administering the cluster.
+    (ADMIN, &[
+        "SetConfig", "Examine", "SetWebhook", "ShowWebhook", READ_LOG, SET_LIMITS,
+        "AddMetad", "SetMetadAddresses", "RemoveMetad",
+        "AddNode", "DrainNode", "RemoveNode", "ReadmitNode", "RevokeNode", "SetMaintenance",
+        "AddDrive", "DrainDrive", "RemoveDrive", "Balance", CANCEL_CLUSTER_JOB,
+        "Backup", "AdoptVolume", "DiscardFound", "LoseDrive",
+        "Token", "CancelTokens", "RotateCa", "CreateUser", "ListUsers", "DeleteUser", "GrantVolume", "RevokeVolume",
+        "CreateApiToken", "ListApiTokens", "RevokeApiToken", "CheckApiToken",
+    ]),
+
+    // Between daemons.
+    (ANYONE, &["EnrollmentService/Enroll"]),
+    (NODE | METAD, &["EnrollmentService/Renew"]),
+    (NODE, &[
+        "NodeService/Register", "NodeService/RemovedDrives", "NodeService/Call", "NodeService/Watch",
+        "NodeService/Report", "NodeService/Examinations", "NodeService/Examined", "NodeService/CheckApiToken",
+    ]),
+    (METAD, &[
+        "RaftService/Append", "RaftService/Vote", "RaftService/Probe", "RaftService/Readdress", "RaftService/Snapshot",
+    ]),
+
+    // Only on the local sockets. blockd's socket has no other callers, so its file mode is the whole check.
+    (ROOT, &[
+        "LocalService/Init", "LocalService/Join", "LocalService/Restore", "LocalService/RecoverFromDrives",
+        "LocalService/Metad",
+        "BlockdAdmin/Status", "BlockdAdmin/AddDrive", "BlockdAdmin/Sessions", "BlockdAdmin/Shutdown",
+        "BlockdDevices/AttachVhostUser", "BlockdDevices/DetachVhostUser", "BlockdDevices/ListVhostUser",
+        "BlockdDevices/OpenMapping", "BlockdDevices/ServeUblk", "BlockdDevices/CloseMapping",
+    ]),
+];
+
+/// Returns every action in the table.
+pub fn actions() -> impl Iterator<Item = &'static str> {
+    TABLE.iter().flat_map(|(_, actions)| actions.iter().copied())
+}
+
+/// Returns whether the table lists `action`.
+#[must_use]
+pub fn lists(action: &str) -> bool {
+    admits(action, ANYONE)
+}
+
+pub(crate) fn admits(action: &str, caller: Callers) -> bool {
+    TABLE.iter().any(|(callers, actions)| callers & caller != 0 && actions.contains(&action))
+}
+
+pub(crate) fn principal(principal: &Principal) -> Callers {
+    match principal {
+        Principal::Anonymous => OTHER,
+        Principal::Node => NODE,
+        Principal::Metad => METAD | ADMIN,
+        Principal::Root => ROOT | ADMIN,
+        Principal::Holder(rights) => holder(rights),
+    }
+}
+
+pub(crate) fn holder(rights: &Rights) -> Callers {
+    match (rights.role, &rights.project) {
+        (Role::Admin, None) => ADMIN,
+        (Role::Operator, None) => OPERATOR,
+        (Role::Viewer, None) => VIEWER,
+        (Role::Admin, Some(_)) => PROJECT_ADMIN,
+        (Role::Operator, Some(_)) => PROJECT_OPERATOR,
+        (Role::Viewer, Some(_)) => PROJECT_VIEWER,
+        (Role::Provisioner, _) => PROVISIONER,
+        (Role::Nbd, _) => OTHER,
+    }
+}
