@@ -39,7 +39,9 @@ pub mod state;
 pub use api::{admin, answer, command, refusal, stale, validate, view};
 pub use leader::{planner::placement, service};
 pub use state::pools;
-pub use state::{access, apply::policy, chunks, event, model, provisioning, recovery, rows, settings};
+pub use state::{
+    access, apply::policy, catalog, chunks, event, model, provisioning, recovery, rows, settings,
+};
 
 pub use admin::{AdminRequest, AdminResponse};
 pub use answer::{Outcome, Response};
@@ -52,6 +54,6 @@ pub use model::{
 pub use recovery::Recovery;
 pub use refusal::AdminRefusal;
 pub use rows::{KeyChange, Row, Table};
-pub use service::{Proposal, Service, ServiceEffect, ServiceEvent, Token};
+pub use service::{Caller, Proposal, Service, ServiceEffect, ServiceEvent, Token};
 pub use settings::{Setting, Settings};
 pub use state::MetaState;

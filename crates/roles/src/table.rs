@@ -13,8 +13,10 @@ pub const FORCE: &str = "use force";
 pub const SHRINK: &str = "shrink volumes";
 /// Protecting a snapshot when it is taken.
 pub const PROTECT: &str = "protect snapshots";
-/// Changing the quotas of a project, or the performance limits of a project or of its volumes.
+/// Setting a quota or a performance limit of a project or of one of its volumes, or lifting one by changing the class.
 pub const SET_LIMITS: &str = "change the limits of a project or of its volumes";
+/// Renaming or restoring a volume into another project, whose limits and members then apply to it.
+pub const CHANGE_PROJECT: &str = "move a volume into or out of a project";
 /// Cancelling a job that works on nodes or drives.
 pub const CANCEL_CLUSTER_JOB: &str = "cancel a drain or a balance job";
 /// Reading a daemon's recent log.
@@ -56,7 +58,7 @@ const TABLE: &[(Callers, &[&str])] = &[
     ]),
     (ALL_VIEWERS, &[
         "Status", "GetConfig", "ListNodes", "ShowNode", "ListTrash", "MeasureVolume", "ListPolicies", "ListJobs",
-        "ShowJob",
+        "ShowJob", "GetProperties", "ListProjects", "ListClasses", "ListPools",
     ]),
     // These responses mix all projects, often in free text.
     (CLUSTER_VIEWERS, &[
@@ -70,11 +72,13 @@ const TABLE: &[(Callers, &[&str])] = &[
     ]),
     (ALL_OPERATORS, &[
         "RenameVolume", "SetVolume", "DeleteVolume", "RestoreVolume", "RollbackVolume", "FlattenVolume",
-        "VerifyVolume", "MigrateVolume", "ReconnectVolume", "AttachPolicy", "CancelJob",
+        "VerifyVolume", "MigrateVolume", "ReconnectVolume", "MoveVolume", "AttachPolicy", "CancelJob",
         "RenameSnapshot", "DeleteSnapshot", "ProtectSnapshot", "LabelSnapshot", SHRINK, PROTECT,
     ]),
     (CLUSTER_OPERATORS, &["CreatePolicy", "DeletePolicy"]),
-    (ALL_ADMINS, &["PurgeVolume", "AcceptLoss", "PlanAcceptStale", "AcceptStale", "SetQuota", ERASE, FORCE]),
+    (ALL_ADMINS, &[
+        "PurgeVolume", "AcceptLoss", "PlanAcceptStale", "AcceptStale", "SetQuota", "SetProject", ERASE, FORCE,
+    ]),
 
     // NBD over TCP. Any user may open the volumes that are granted to it. A role in the whole cluster is not enough,
     // so that the certificate of a person or of a tool does not give access to all data.
@@ -82,7 +86,9 @@ const TABLE: &[(Callers, &[&str])] = &[
 
     // Administering the cluster.
     (ADMIN, &[
-        "SetConfig", "Examine", "SetWebhook", "ShowWebhook", READ_LOG, SET_LIMITS,
+        "SetConfig", "Examine", "SetWebhook", "ShowWebhook", READ_LOG, "ListAudit",
+        "DeleteProject", "SetClass", "DeleteClass", SET_LIMITS, CHANGE_PROJECT,
+        "AssignDrives", "DeletePool", "SetDriveMedia",
         "AddMetad", "SetMetadAddresses", "RemoveMetad",
         "AddNode", "DrainNode", "RemoveNode", "ReadmitNode", "RevokeNode", "SetMaintenance",
         "AddDrive", "DrainDrive", "RemoveDrive", "Balance", CANCEL_CLUSTER_JOB,
@@ -97,8 +103,10 @@ const TABLE: &[(Callers, &[&str])] = &[
     (NODE, &[
         "NodeService/Register", "NodeService/RemovedDrives", "NodeService/Call", "NodeService/Watch",
         "NodeService/Report", "NodeService/Examinations", "NodeService/Examined", "NodeService/CheckApiToken",
+        "NodeService/ReportAccess",
     ]),
     (METAD, &[
+        "RecordAudit",
         "RaftService/Append", "RaftService/Vote", "RaftService/Probe", "RaftService/Readdress", "RaftService/Snapshot",
     ]),
 

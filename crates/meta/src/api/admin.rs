@@ -5,6 +5,7 @@ use crate::api::view::{
     ClusterView, DriveView, EventView, FoundView, JobView, NodeView, OrphanView, PolicyView, SnapshotView,
     SpaceView, StopImpactView, TrashView, VersionsView, VolumeListEntry, VolumeView, WaitFor,
 };
+use crate::state::catalog::{CatalogRequest, Config, DefinitionView, PropertyView};
 use crate::state::model::{Class, ClassChange, Quota};
 use proto::compat::Build;
 use proto::{BranchId, ClusterId, DriveId, Generation, JobId, NodeId, ProcessNumber, RequestId, VolumeId};
@@ -94,6 +95,7 @@ pub enum AdminRequest {
         class: Class,
         /// Place the first replica of each chunk on this node if possible.
         prefer: Option<NodeId>,
+        config: Config,
     },
     /// Lists all volumes that are not in the trash.
     VolumeList,
@@ -188,6 +190,9 @@ pub enum AdminRequest {
     /// Lists or changes pools, or moves a volume.
     Pools(crate::pools::PoolRequest),
 
+    /// Reads or changes projects, classes, or the properties and labels of a volume.
+    Catalog(CatalogRequest),
+
     // Clones.
     /// Clones a snapshot of `source`, or its current contents if `snapshot` is `None`.
     VolumeClone {
@@ -201,6 +206,7 @@ pub enum AdminRequest {
         prefer: Option<NodeId>,
         /// Random ID for the hidden snapshot that cloning the current contents needs.
         id: u128,
+        config: Config,
     },
     /// Reverts a volume to one of its snapshots.
     VolumeRollback {
@@ -333,6 +339,10 @@ pub enum AdminResponse {
     Enrolled(crate::access::Enrolled),
     /// The feature level and the daemons' programs.
     Versions(Box<VersionsView>),
+    /// The projects or the classes.
+    Definitions(Vec<DefinitionView>),
+    /// The properties of a volume.
+    Properties(Vec<PropertyView>),
     /// All pools.
     Pools(Vec<crate::pools::PoolView>),
 }

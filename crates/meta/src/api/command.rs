@@ -7,7 +7,7 @@
 //! A released [`Op`] variant never changes its encoding or its effect. New variants go at the end of the enum, and
 //! get their level in [`Op::level`]. See `docs/internals/compatibility.md`.
 
-use crate::state::access::{AccessEvent, AccessOp, Role, User};
+use crate::state::access::{AccessEvent, AccessOp, User, UserRole};
 use crate::state::model::{Class, ClassChange, DownCause, Fill, PolicyId, Quota};
 use crate::state::settings::Setting;
 use proto::compat::{Build, FeatureLevel, SUPPORTED};
@@ -435,6 +435,8 @@ pub enum Op {
 
     /// Publishes, claims or retires a volume for a container orchestrator.
     Provision { volume: VolumeId, action: crate::provisioning::Action },
+    /// Changes a project, a class, or the properties and labels of a volume.
+    Catalog(crate::catalog::CatalogOp),
 
     /// Changes pools, or the placement of a volume.
     Pools(crate::pools::PoolOp),
@@ -452,9 +454,12 @@ impl Op {
             #[cfg(any(test, feature = "next-version"))]
             Op::NextVersion => FeatureLevel::NEXT_VERSION,
             Op::Provision { .. } | Op::Pools(_) => FeatureLevel::PROVISIONING,
+            Op::Catalog(_) => FeatureLevel::PROVISIONING,
             Op::Access(
-                AccessOp::UserCreate { user: User { role: Role::Provisioner, .. }, .. }
-                | AccessOp::Log(AccessEvent::UserCreated { role: Role::Provisioner, .. } | AccessEvent::Web(_))
+                AccessOp::UserCreate { user: User { role: UserRole::Other(_), .. }, .. }
+                | AccessOp::Log(
+                    AccessEvent::UserCreated { role: UserRole::Other(_), .. } | AccessEvent::Web(_),
+                )
                 | AccessOp::Web(_),
             ) => FeatureLevel::PROVISIONING,
             _ => FeatureLevel::FIRST,

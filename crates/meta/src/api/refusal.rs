@@ -226,6 +226,8 @@ pub enum AdminRefusal {
     Access(crate::access::AccessRefusal),
     /// A request for a container orchestrator was refused.
     Provisioning(crate::provisioning::ProvisioningRefusal),
+    /// A request broke a rule or a quota of a project or class.
+    Catalog(crate::catalog::CatalogRefusal),
     /// A change of a pool or a placement was refused.
     Pools(crate::pools::PoolRefusal),
 }
@@ -239,6 +241,7 @@ impl AdminRefusal {
             AdminRefusal::BadToken => 1003,
             AdminRefusal::Access(refusal) => refusal.codes().0,
             AdminRefusal::Provisioning(refusal) => refusal.codes().0,
+            AdminRefusal::Catalog(refusal) => refusal.codes().0,
             AdminRefusal::Pools(refusal) => refusal.codes().0,
             AdminRefusal::UnknownSetting { .. } => 1004,
             AdminRefusal::BadSetting { .. } | AdminRefusal::BadSwitch { .. } => 1005,
@@ -376,6 +379,7 @@ impl AdminRefusal {
             AdminRefusal::TooManySnapshots { .. } | AdminRefusal::QuotaFull { .. } => exit::FULL,
             AdminRefusal::Access(refusal) => refusal.codes().1,
             AdminRefusal::Provisioning(refusal) => refusal.codes().1,
+            AdminRefusal::Catalog(refusal) => refusal.codes().1,
             AdminRefusal::Pools(refusal) => refusal.codes().1,
             AdminRefusal::OutcomeUnknown => exit::UNKNOWN_OUTCOME,
         }

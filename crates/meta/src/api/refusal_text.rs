@@ -17,6 +17,7 @@ impl AdminRefusal {
             AdminRefusal::BadToken => "Invalid join token".into(),
             AdminRefusal::Access(refusal) => refusal.text().0,
             AdminRefusal::Provisioning(refusal) => refusal.text().0,
+            AdminRefusal::Catalog(refusal) => refusal.text().0,
             AdminRefusal::Pools(refusal) => refusal.message(),
             AdminRefusal::UnknownSetting { key, .. } => format!("Unknown setting \"{key}\""),
             AdminRefusal::BadSetting { key, value, .. } | AdminRefusal::BadSwitch { key, value } => {
@@ -181,6 +182,7 @@ impl AdminRefusal {
             AdminRefusal::BadToken => "the token has expired or has already been used".into(),
             AdminRefusal::Access(refusal) => refusal.text().1.into(),
             AdminRefusal::Provisioning(refusal) => refusal.text().1.into(),
+            AdminRefusal::Catalog(refusal) => refusal.text().1,
             AdminRefusal::Pools(refusal) => refusal.advice().0,
             AdminRefusal::UnknownSetting { known, .. } => format!("valid settings are {}", known.join(", ")),
             AdminRefusal::BadSetting { low, high, .. } => {
@@ -359,6 +361,7 @@ impl AdminRefusal {
             }
             AdminRefusal::Access(refusal) => refusal.text().2,
             AdminRefusal::Provisioning(refusal) => refusal.text().2,
+            AdminRefusal::Catalog(refusal) => refusal.text().2,
             AdminRefusal::Pools(refusal) => refusal.advice().1,
             AdminRefusal::UnknownSetting { .. } => "blockctl cluster config get".into(),
             AdminRefusal::BadSetting { key, low, .. } => {

@@ -377,6 +377,10 @@ pub struct VolumeView {
     pub retired_name: Option<String>,
     /// The number of known bad blocks on all drives.
     pub bad_blocks: u64,
+    /// The name of its class.
+    pub class_name: Option<String>,
+    /// Its labels.
+    pub labels: BTreeMap<String, String>,
 }
 impl VolumeView {
     /// Estimates the seconds until full redundancy. Returns `None` if no resync is progressing.
@@ -628,6 +632,10 @@ pub struct VolumeListEntry {
     pub published_to: Vec<String>,
     /// The name under which the volume was deleted, if it remains only for its snapshots.
     pub retired_name: Option<String>,
+    /// The name of its class.
+    pub class: Option<String>,
+    /// Its labels.
+    pub labels: BTreeMap<String, String>,
 }
 
 /// A formatted entry of the event log.

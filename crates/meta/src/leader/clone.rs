@@ -10,11 +10,13 @@ use crate::api::admin::{AdminRequest, SnapshotName};
 use crate::api::answer::Response;
 use crate::api::command::{Command, Op, Plan, SnapshotItem};
 use crate::api::refusal::{AdminRefusal, ObjectKind};
-use crate::api::validate::{check_copies, check_name, check_size};
+use crate::api::validate::{check_copies, check_size};
+use crate::leader::catalog;
 use crate::leader::requests::{find_snapshot, find_volume};
 use crate::leader::service::{ProposalKey, Service, Token};
 use crate::state::MetaState;
 use crate::state::apply::clone::hidden_name;
+use crate::state::catalog::Contents;
 use crate::state::model::{Class, SnapshotState};
 use crate::state::pools::Placement;
 use proto::{BranchId, DriveId, Generation, Geometry, LogIndex, NodeId, RequestId, Span, Time, VolumeId};
@@ -106,16 +108,23 @@ impl Service {
         queued: &mut QueuedRequest,
     ) -> Result<Option<Op>, AdminRefusal> {
         let step = match &queued.request {
-            AdminRequest::VolumeClone { source, snapshot, name, size, class, prefer, id } => {
+            AdminRequest::VolumeClone { source, snapshot, name, class, id, config, .. } => {
                 if state.volume_named(name).is_some() {
                     return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: name.clone() });
                 }
-                check_name(name)?;
+                state.check_new_name(name)?;
+                // Refuse an invalid request before a snapshot is taken for it.
+                state.resolve_new(
+                    name,
+                    config,
+                    *class,
+                    state.volume_named(source).map(|(volume, _)| volume),
+                )?;
                 match snapshot {
                     Some(s) => {
                         let of = SnapshotName { volume: source.clone(), snapshot: s.clone() };
                         let (point, _) = find_snapshot(state, &of)?;
-                        Step::Propose(self.clone_op(state, point, name, *size, *class, *prefer)?)
+                        Step::Propose(self.clone_op(state, point, &queued.request)?)
                     }
                     None => Step::SnapshotFirst { volume: find_volume(state, source)?, id: *id, name: None },
                 }
@@ -155,9 +164,7 @@ impl Service {
             return Ok(None);
         };
         let op = match &queued.request {
-            AdminRequest::VolumeClone { name, size, class, prefer, .. } => {
-                self.clone_op(state, point, name, *size, *class, *prefer)?
-            }
+            request @ AdminRequest::VolumeClone { .. } => self.clone_op(state, point, request)?,
             AdminRequest::VolumeRollback { name, .. } => {
                 let (to, _) = find_snapshot(state, name)?;
                 self.rollback_op(state, volume, to, Some(point.1))?
@@ -221,18 +228,26 @@ impl Service {
         &self,
         state: &MetaState,
         (branch, generation): Point,
-        name: &str,
-        size: Option<u64>,
-        class: Option<Class>,
-        prefer: Option<NodeId>,
+        request: &AdminRequest,
     ) -> Result<Op, AdminRefusal> {
+        let AdminRequest::VolumeClone { name, size, class, prefer, config, .. } = request else {
+            unreachable!("the caller matched the variant")
+        };
         let (row, source_size) = (&state.branches()[&branch], state.snapshots()[&(branch, generation)].size);
-        let (size, class) = (size.unwrap_or(source_size), class.unwrap_or(row.class));
+        let (size, resolved) =
+            (size.unwrap_or(source_size), state.resolve_new(name, config, *class, Some(row.volume))?);
         check_size(size)?;
-        check_copies(class.copies, class.min_in_sync)?;
+        check_copies(resolved.class.copies, resolved.class.min_in_sync)?;
         let geometry = Geometry { size, chunk_shift: row.geometry.chunk_shift };
-        let plan = self.plan_like(state, branch, class, geometry, prefer, &state.placement(row.volume))?;
-        Ok(Op::CloneCreate { branch, generation, name: name.to_owned(), size, class, plan })
+        let plan = self.plan_like(state, branch, resolved.class, geometry, *prefer, &resolved.placement)?;
+        Ok(catalog::creation(
+            state,
+            name.clone(),
+            size,
+            Contents::Clone { branch, generation },
+            plan,
+            resolved,
+        ))
     }
 
     fn rollback_op(

@@ -6,6 +6,7 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | `service`, `requests` | the event loop, and translating requests into commands |
+//! | `scope` | confining callers to their project or their volumes |
 //! | `liveness`, `corruption` | conclusions drawn from heartbeats |
 //! | `clocks` | the uptime, and checking the wall clock |
 //! | `watch`, `limits` | pushing changes to nodes |
@@ -20,6 +21,7 @@
 //! | `stale` | checking that replicas are lost, before a stale one is accepted |
 //! | `status` | read-only views and health checks |
 
+mod catalog;
 mod clocks;
 mod clone;
 mod closing;
@@ -31,9 +33,9 @@ mod liveness;
 pub(crate) mod planner;
 mod policy;
 mod pools;
-mod provisioners;
 mod recovery;
 mod requests;
+mod scope;
 pub mod service;
 mod snapshot;
 mod space;

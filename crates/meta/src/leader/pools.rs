@@ -28,8 +28,9 @@ impl Service {
     ) -> Result<Decided, AdminRefusal> {
         let (op, used) = match request {
             PoolRequest::List => return Ok(Decided::Answer(AdminResponse::Pools(state.pool_views()))),
-            PoolRequest::Change(PoolOp::Register(Registration { node, drive, capacity, path, .. }))
-                if state.level() < FeatureLevel::PROVISIONING =>
+            // After a recovery, a drive with a pool waits for the moment that the leader needs to choose a level.
+            PoolRequest::Change(PoolOp::Register(Registration { node, drive, capacity, path, pool, .. }))
+                if state.header().level.map_or(pool.is_none(), |level| level < FeatureLevel::PROVISIONING) =>
             {
                 return Ok(Decided::Command(Op::DriveAdd { node, drive, capacity, path }));
             }

@@ -8,14 +8,16 @@ use crate::api::admin::{AdminRequest, AdminResponse, ShrinkOptions, SnapshotName
 use crate::api::answer::Response;
 use crate::api::command::{Op, Plan, Replacement};
 use crate::api::refusal::{AdminRefusal, ObjectKind};
-use crate::api::validate::{check_chunk_shift, check_copies, check_name, check_size};
+use crate::api::validate::{check_chunk_shift, check_copies, check_size};
+use crate::leader::catalog;
 use crate::leader::closing::Arrival;
 use crate::leader::liveness::LastHeartbeat;
 use crate::leader::planner::placement::Candidate;
 use crate::leader::planner::relocate::placer_in;
-use crate::leader::provisioners;
+use crate::leader::scope::Scope;
 use crate::leader::service::{Service, Token};
 use crate::state::MetaState;
+use crate::state::catalog::{Config, Contents};
 use crate::state::chunks::Chunks;
 use crate::state::model::{Class, Phase};
 use crate::state::pools::Placement;
@@ -243,11 +245,8 @@ impl Service {
         if let Some(Response::Admin(response)) = id.and_then(|id| state.cached_response(id)) {
             return self.on_admin_result(state, token, response);
         }
-        let restricted = self.callers.get(&token).and_then(|caller| state.access().restricted_user(caller));
-        let restricted = restricted.map(String::from);
-        if let Some(Err(refusal)) =
-            restricted.as_ref().map(|user| provisioners::authorize(state, user, &arrival.request))
-        {
+        let scope = self.callers.get(&token).and_then(Scope::of);
+        if let Some(Err(refusal)) = scope.map(|scope| scope.authorize(state, &arrival.request)) {
             return self.respond_to_admin(token, Err(refusal));
         }
         let Some(Arrival { request, .. }) = self.delay_while_closing(state, arrival) else { return };
@@ -258,12 +257,7 @@ impl Service {
             return self.fork_request(state, token, id, request);
         }
         match self.admin_decision(state, request) {
-            Ok(Decided::Answer(mut response)) => {
-                restricted
-                    .into_iter()
-                    .for_each(|user| provisioners::hide_others(state, &user, &mut response));
-                self.respond_to_admin(token, Ok(response));
-            }
+            Ok(Decided::Answer(response)) => self.respond_to_admin(token, Ok(response)),
             Ok(Decided::Command(op)) => {
                 self.propose_for_admin(token, id, op);
             }
@@ -301,16 +295,17 @@ impl Service {
             AdminRequest::DriveAdd { .. }
             | AdminRequest::DriveRetire { .. }
             | AdminRequest::DriveRemove { .. } => command(drive_command(request)),
-            AdminRequest::VolumeCreate { name, size, chunk_shift, class, prefer } => {
+            AdminRequest::VolumeCreate { name, size, chunk_shift, class, prefer, config } => {
                 let chunk_shift = chunk_shift.unwrap_or(CHUNK_SHIFT_DEFAULT);
-                command(self.create(state, name, Geometry { size, chunk_shift }, class, prefer)?)
+                command(self.create(state, name, Geometry { size, chunk_shift }, class, prefer, &config)?)
             }
+            AdminRequest::Catalog(request) => catalog::decide(state, request),
             AdminRequest::VolumeResize { name, size, shrink } => {
                 command(self.resize(state, &name, size, shrink)?)
             }
             AdminRequest::VolumeGrow { name, by } => command(self.grow(state, &name, by)?),
             AdminRequest::VolumeRename { name, to } => {
-                check_name(&to)?;
+                state.check_volume_name(&to)?;
                 command(Op::VolumeRename { volume: find_volume(state, &name)?, from: name, to })
             }
             AdminRequest::VolumeSet { name, change } => {
@@ -370,22 +365,29 @@ impl Service {
         geometry: Geometry,
         class: Class,
         prefer: Option<NodeId>,
+        config: &Config,
     ) -> Result<Op, AdminRefusal> {
-        check_name(&name)?;
+        state.check_new_name(&name)?;
         check_size(geometry.size)?;
         check_chunk_shift(geometry.chunk_shift)?;
         check_copies(class.copies, class.min_in_sync)?;
-        let placement = Placement::default();
-        let class =
-            if class.automatic { class.adjusted_to(state.automatic_copies_in(&placement)) } else { class };
+        let resolved = state.resolve_new(&name, config, Some(class), None)?;
         // No plan is needed if `apply` will refuse. The refusal is left to `apply`, which recognizes
         // duplicate requests.
         let plan = if state.header().cluster.is_none() || state.volume_named(&name).is_some() {
             Plan::default()
         } else {
-            self.plan(state, class, geometry.chunks(), geometry.chunk_shift, prefer, &placement)?
+            self.plan(
+                state,
+                resolved.class,
+                geometry.chunks(),
+                geometry.chunk_shift,
+                prefer,
+                &resolved.placement,
+            )?
         };
-        Ok(Op::VolumeCreate { name, geometry, class, plan })
+        let contents = Contents::Empty { chunk_shift: geometry.chunk_shift };
+        Ok(catalog::creation(state, name, geometry.size, contents, plan, resolved))
     }
 
     fn grow(&self, state: &MetaState, name: &str, by: u64) -> Result<Op, AdminRefusal> {

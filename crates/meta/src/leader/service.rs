@@ -16,6 +16,7 @@ use crate::api::admin::{AdminRequest, AdminResponse};
 use crate::api::answer::Response;
 use crate::api::command::{Command, Op};
 use crate::api::refusal::AdminRefusal;
+use crate::leader::catalog::ExpiryTimer;
 use crate::leader::clocks::{Clocks, Uptime};
 use crate::leader::clone::CloneTracker;
 use crate::leader::closing::{Arrival, DelayedRequests};
@@ -25,6 +26,7 @@ use crate::leader::liveness::Liveness;
 use crate::leader::planner::Planner;
 use crate::leader::policy::PolicyScheduler;
 use crate::leader::recovery::InventoryRequests;
+use crate::leader::scope::Scope;
 use crate::leader::snapshot::SealTracker;
 use crate::leader::space::SpaceMeasurements;
 use crate::leader::status::progress::Progress;
@@ -46,6 +48,15 @@ pub struct Token(pub u64);
 /// Identifies a command on its way through Raft. Unique within one process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Proposal(pub u64);
+
+/// The sender of a request.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Caller {
+    /// Its rights.
+    pub principal: roles::Principal,
+    /// Its name, its address and its request. The time and the result are not set yet.
+    pub entry: audit::Entry,
+}
 
 /// An input to [`Service::handle`].
 #[derive(Clone, Debug)]
@@ -188,7 +199,7 @@ pub struct Service {
     /// Internal proposals in flight. At most one is in flight for each key.
     pub(crate) internal: BTreeMap<Proposal, ProposalKey>,
     /// The callers of the admin requests that await a response.
-    pub(crate) callers: BTreeMap<Token, String>,
+    pub(crate) callers: BTreeMap<Token, Caller>,
     effects: VecDeque<ServiceEffect>,
     pub(crate) liveness: Liveness,
     pub(crate) resyncs: Resyncs,
@@ -200,6 +211,7 @@ pub struct Service {
     pub(crate) consolidations: Consolidations,
     pub(crate) delayed: DelayedRequests,
     pub(crate) trash_timer: TrashTimer,
+    pub(crate) expiries: ExpiryTimer,
     pub(crate) runs: PolicyScheduler,
     pub(crate) clocks: Clocks,
     pub(crate) uptime: Uptime,
@@ -226,6 +238,8 @@ pub(crate) enum ProposalKey {
     Job(proto::JobId),
     /// The purge of an expired volume from the trash.
     Purge(proto::VolumeId),
+    /// The move of an expired volume to the trash.
+    Expire(proto::VolumeId),
     /// A run of a policy on a volume.
     PolicyRun(proto::VolumeId, PolicyId),
     /// The start of an automatic balance job.
@@ -248,7 +262,7 @@ impl Service {
     /// # Panics
     ///
     /// Panics if the effects of the previous event have not been drained with [`Service::poll`].
-    pub fn handle(&mut self, now: Time, wall_ms: u64, state: &MetaState, event: ServiceEvent) {
+    pub fn handle(&mut self, now: Time, wall_ms: u64, state: &MetaState, mut event: ServiceEvent) {
         assert!(self.effects.is_empty(), "effects must be drained before the next event");
         let before = self.now;
         self.now = self.now.max(now);
@@ -256,6 +270,7 @@ impl Service {
         self.level = state.header().level;
         self.uptime.observe(self.now, state, self.leader);
         self.notice_own_stall(state, before);
+        self.isolate_ids(&mut event);
         match event {
             ServiceEvent::Node { from, token, request } => self.node_request(state, from, token, request),
             ServiceEvent::DryRun { token, run, id, request } => {
@@ -275,6 +290,7 @@ impl Service {
                 self.planner = Planner::default();
                 self.consolidations = Consolidations::default();
                 self.trash_timer = TrashTimer::default();
+                self.expiries = ExpiryTimer::default();
                 self.runs = PolicyScheduler::default();
                 self.clocks = Clocks::default();
                 self.spaces = SpaceMeasurements::default();
@@ -308,12 +324,40 @@ impl Service {
         }
         self.maintain(state);
         self.finish_dry_runs(state);
+        self.redact_responses(state);
     }
 
-    /// Names the caller of the admin request with this token, for the event log. Call it before delivering the
-    /// request.
-    pub fn set_caller(&mut self, token: Token, caller: String) {
+    /// Names the caller of the request with this token. Call it before delivering the request. A request without a
+    /// caller is the cluster's own, and is not restricted.
+    pub fn set_caller(&mut self, token: Token, caller: Caller) {
         self.callers.insert(token, caller);
+    }
+
+    fn isolate_ids(&self, event: &mut ServiceEvent) {
+        let (token, run, id, request) = match event {
+            ServiceEvent::Admin { token, id, request } => (token, None, id, request),
+            ServiceEvent::DryRun { token, run, id, request } => (token, Some(run), id, request),
+            _ => return,
+        };
+        let Some(scope) = self.callers.get(token).and_then(Scope::of) else { return };
+        if let AdminRequest::VolumeVerify { request, .. } | AdminRequest::VolumeSpace { request, .. } =
+            request
+        {
+            scope.isolate(request);
+        }
+        run.into_iter().chain(id).for_each(|id| scope.isolate(id));
+    }
+
+    /// Every response passes through here, whichever handler has produced it. Its caller is then forgotten.
+    fn redact_responses(&mut self, state: &MetaState) {
+        for effect in &mut self.effects {
+            if let ServiceEffect::RespondToAdmin { token, response } = effect
+                && let Some(caller) = self.callers.remove(token)
+                && let (Some(scope), Some(response)) = (Scope::of(&caller), response)
+            {
+                scope.redact(state, response);
+            }
+        }
     }
 
     /// Returns the next effect to perform.
@@ -334,6 +378,7 @@ impl Service {
             .min(self.consolidations.next_wake())
             .min(self.delayed.next_wake())
             .min(self.trash_timer.next_wake())
+            .min(self.expiries.next_wake())
             .min(self.uptime.next_wake())
             .min(self.runs.next_wake())
             .min(self.spaces.next_wake())
@@ -358,6 +403,7 @@ impl Service {
         self.maintain_clones(state);
         self.maintain_consolidations(state);
         self.maintain_trash(state);
+        self.maintain_expiries(state);
         self.maintain_policies(state);
         self.maintain_auto_balance(state);
         self.maintain_planner(state);
@@ -387,7 +433,7 @@ impl Service {
             return proposal;
         }
         let caller = match waiter {
-            Waiter::Admin(token) => self.callers.get(&token).cloned(),
+            Waiter::Admin(token) => self.callers.get(&token).map(|caller| caller.entry.caller.clone()),
             _ => None,
         };
         let command = Command { at_ms: self.stamp_ms(), uptime_ms: self.uptime_ms(), request, caller, op };
@@ -490,12 +536,10 @@ impl Service {
     }
     pub(crate) fn respond_to_admin(&mut self, token: Token, response: Result<AdminResponse, AdminRefusal>) {
         self.dry_runs.end(token);
-        self.callers.remove(&token);
         self.effects.push_back(ServiceEffect::RespondToAdmin { token, response: Some(response) });
     }
     pub(crate) fn respond_not_leader(&mut self, token: Token) {
         self.dry_runs.end(token);
-        self.callers.remove(&token);
         self.effects.push_back(ServiceEffect::RespondToAdmin { token, response: None });
     }
     pub(crate) fn push(&mut self, node: NodeId, update: WatchUpdate) {

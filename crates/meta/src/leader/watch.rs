@@ -1,12 +1,13 @@
 //! Pushes state changes to nodes over their watch streams.
 //!
-//! Updates cover who may connect, the node table, drives that are down, settings, session assignments, fenced sessions,
-//! changes to a session's branch, replicas to erase, and retention lists. They are derived from the state's
-//! change log. A node that opens its stream first receives the full state.
+//! Updates cover who may connect, the node table, drives that are down, settings, limits, session assignments,
+//! fenced sessions, changes to a session's branch, replicas to erase, and retention lists. They are derived from the
+//! state's change log. A node that opens its stream first receives the full state.
 //!
 //! Safety never depends on the delivery of an update; a lost update only causes a delay. Deletions and
 //! retention lists are repeated until they are acknowledged.
 
+use crate::leader::limits::SentLimits;
 use crate::leader::service::Service;
 use crate::state::MetaState;
 use crate::state::changelog::Change;
@@ -45,6 +46,7 @@ pub(crate) struct Watch {
     nodes: Vec<NodeSummary>,
     /// The access list as last sent.
     access: AccessList,
+    limits: SentLimits,
     /// The drives that are down, as last sent.
     down: Vec<DriveId>,
     /// The drives that have replicas to erase.
@@ -93,6 +95,7 @@ struct DeleteSchedule {
 struct ChangeSet {
     nodes: bool,
     settings: bool,
+    limits: bool,
     assigned: BTreeSet<NodeId>,
     opened: Vec<(BranchId, Epoch)>,
     chunks: BTreeMap<BranchId, BTreeSet<ChunkIndex>>,
@@ -127,6 +130,7 @@ impl Watch {
         self.nodes = summaries(state);
         self.down = state.drives_down();
         self.access = state.access_list();
+        self.limits.refresh(state);
         self.deletes = state.garbage_drives().into_iter().map(|d| (d, DeleteSchedule::default())).collect();
         self.lists = ListSchedule::default();
         for (drive, branch, _) in state.pending_retention_lists() {
@@ -165,6 +169,13 @@ impl Service {
                 self.notify(node, WatchUpdate::FullThreshold { percent: state.settings().full() });
                 self.send_level(state, node);
             }
+        }
+        // The feature level is one of the settings.
+        if (changed.limits || changed.settings)
+            && let Some(update) = self.watch.limits.refresh(state)
+        {
+            let watchers: Vec<NodeId> = self.watch.watchers.keys().copied().collect();
+            watchers.into_iter().for_each(|node| self.notify(node, update.clone()));
         }
         // Send opened sessions before assignments. A node that sees an assignment without a session requests
         // a new one.
@@ -313,6 +324,8 @@ impl Service {
     fn send_full_state(&mut self, state: &MetaState, node: NodeId) {
         // The node must accept its peers before it dials them.
         self.notify(node, WatchUpdate::Access(state.access_list()));
+        // The limits must be in force before the node can reach any replica.
+        self.watch.limits.complete().into_iter().for_each(|update| self.notify(node, update));
         self.notify(node, WatchUpdate::Nodes(summaries(state)));
         self.notify(node, WatchUpdate::Down(state.drives_down()));
         self.send_level(state, node);
@@ -396,6 +409,7 @@ fn gather(state: &MetaState, seen: LogIndex) -> Option<ChangeSet> {
             Change::RetentionList(drive, branch) => drop(set.lists.insert((*drive, *branch))),
             Change::Job(branch) => drop(set.jobs.insert(*branch)),
             Change::Settings => set.settings = true,
+            Change::Limits => set.limits = true,
             Change::Branch(_) | Change::Policies => {}
         }
     }

@@ -37,6 +37,8 @@ pub(crate) enum Change {
     Settings,
     /// A policy was attached, detached or run.
     Policies,
+    /// The limits on the I/O of some volume may have changed.
+    Limits,
 }
 
 #[derive(Clone, Debug, Default)]

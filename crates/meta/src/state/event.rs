@@ -115,6 +115,7 @@ pub enum EventKind {
     NodeMaintenance { name: String, on: bool },
     LevelRaised { from: FeatureLevel, to: FeatureLevel },
     Provisioning(crate::provisioning::ProvisioningEvent),
+    Catalog(crate::catalog::CatalogEvent),
     Pools(crate::pools::PoolEvent),
     // New events go above this one, which must stay last.
     #[cfg(any(test, feature = "next-version"))]
@@ -128,6 +129,7 @@ impl EventKind {
         match self {
             EventKind::Access(event) => event.name(),
             EventKind::Provisioning(event) => event.name(),
+            EventKind::Catalog(event) => event.name(),
             EventKind::Pools(event) => event.name(),
             EventKind::ClusterCreated { .. } => "ClusterCreated",
             EventKind::SettingChanged { .. } => "SettingChanged",
@@ -237,6 +239,7 @@ impl fmt::Display for EventKind {
         match self {
             EventKind::Access(event) => event.fmt(f),
             EventKind::Provisioning(event) => event.fmt(f),
+            EventKind::Catalog(event) => event.fmt(f),
             EventKind::Pools(event) => event.fmt(f),
             EventKind::ClusterCreated { name } => write!(f, "Created cluster {name}"),
             EventKind::SettingChanged { key, value } => write!(f, "Set {key} to {value}"),

@@ -15,6 +15,7 @@
 
 pub mod access;
 pub(crate) mod apply;
+pub mod catalog;
 pub(crate) mod changelog;
 pub mod chunks;
 pub(crate) mod clock;
@@ -91,6 +92,7 @@ pub struct MetaState {
     pub(crate) removed: BTreeMap<DriveId, u64>,
     access: access::Access,
     web: access::web::Web,
+    catalog: catalog::Catalog,
     usages: BTreeMap<VolumeId, provisioning::Usage>,
     pools: pools::Pools,
     pub(crate) index: Index,
@@ -127,6 +129,7 @@ impl PartialEq for MetaState {
             && self.removed == other.removed
             && self.access == other.access
             && self.web == other.web
+            && self.catalog == other.catalog
             && self.usages == other.usages
             && self.pools == other.pools
             && self.index == other.index

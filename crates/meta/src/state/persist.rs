@@ -41,6 +41,8 @@ impl MetaState {
             Key::Snapshot(b, g) => self.snapshots.get(&(b, g)).map(encode),
             Key::PendingList(d, b) => self.pending_lists.get(&(d, b)).map(encode),
             Key::Job(j) => self.jobs.get(&j).map(encode),
+            Key::Definitions => self.has_definitions().then(|| encode(&self.catalog.definitions)),
+            Key::CatalogEntry(v) => self.catalog.entries.get(&v).map(encode),
             Key::Web => (!self.web.is_empty()).then(|| encode(&self.web)),
             Key::Access => self.has_access_row().then(|| encode(&self.access)),
             Key::Recovery => self.recovery.as_ref().map(encode),
@@ -48,6 +50,10 @@ impl MetaState {
             Key::Found(b, d) => self.found.get(&(b, d)).map(encode),
             Key::Removed(d) => self.removed.get(&d).map(encode),
         }
+    }
+
+    fn has_definitions(&self) -> bool {
+        self.catalog.definitions != Default::default()
     }
 
     fn has_access_row(&self) -> bool {
@@ -81,6 +87,8 @@ impl MetaState {
             .chain(self.removed.keys().map(|d| Key::Removed(*d)))
             .chain(self.has_access_row().then_some(Key::Access))
             .chain((!self.web.is_empty()).then_some(Key::Web))
+            .chain(self.has_definitions().then_some(Key::Definitions))
+            .chain(self.catalog.entries.keys().map(|v| Key::CatalogEntry(*v)))
             .chain(self.usages.keys().map(|v| Key::Usage(*v)))
             .chain(self.has_pools().then_some(Key::Pools))
             .chain(self.pools.drives.keys().map(|d| Key::DrivePool(*d)))
@@ -130,6 +138,9 @@ impl MetaState {
         if !state.pools_are_consistent() {
             return Err(LoadError::Inconsistent("a placement refers to a missing pool, drive or volume"));
         }
+        if state.catalog.entries.keys().any(|volume| state.any_volume(*volume).is_none()) {
+            return Err(LoadError::Inconsistent("an unknown volume has properties or labels"));
+        }
         state.changelog = ChangeLog::starting_at(state.header.applied);
         Ok(state)
     }
@@ -160,6 +171,8 @@ impl MetaState {
             Key::Job(j) => drop(self.jobs.insert(j, decode(value)?)),
             Key::Access => self.access = decode(value)?,
             Key::Web => self.web = decode(value)?,
+            Key::Definitions => self.catalog.definitions = decode(value)?,
+            Key::CatalogEntry(v) => drop(self.catalog.entries.insert(v, decode(value)?)),
             Key::Recovery => self.recovery = Some(decode(value)?),
             Key::Frozen(b) => drop(self.frozen.insert(b, decode(value)?)),
             Key::Found(b, d) => drop(self.found.insert((b, d), decode(value)?)),

@@ -63,6 +63,10 @@ pub enum Table {
     Usages = 42,
     /// The single row of API tokens and the webhook.
     Web = 43,
+    /// The single row of projects and classes.
+    Definitions = 44,
+    /// The class, properties and labels of a volume, by volume.
+    CatalogEntries = 45,
     /// The single row with the names of the pools.
     Pools = 48,
     /// The pool and the media type of a drive, by drive.
@@ -72,7 +76,7 @@ pub enum Table {
 }
 impl Table {
     /// Every table.
-    pub const ALL: [Table; 28] = [
+    pub const ALL: [Table; 30] = [
         Table::Header,
         Table::Settings,
         Table::Nodes,
@@ -98,6 +102,8 @@ impl Table {
         Table::Access,
         Table::Usages,
         Table::Web,
+        Table::Definitions,
+        Table::CatalogEntries,
         Table::Pools,
         Table::DrivePools,
         Table::Placements,
@@ -179,6 +185,8 @@ pub(crate) enum Key {
     DrivePool(DriveId),
     Placement(VolumeId),
     Web,
+    Definitions,
+    CatalogEntry(VolumeId),
 }
 
 impl Key {
@@ -204,6 +212,8 @@ impl Key {
             Key::Quota(_) => Table::Quotas,
             Key::Access => Table::Access,
             Key::Web => Table::Web,
+            Key::Definitions => Table::Definitions,
+            Key::CatalogEntry(_) => Table::CatalogEntries,
             Key::Pools => Table::Pools,
             Key::DrivePool(_) => Table::DrivePools,
             Key::Placement(_) => Table::Placements,
@@ -218,6 +228,8 @@ impl Key {
     pub(crate) fn bytes(self) -> Vec<u8> {
         match self {
             Key::Head | Key::Settings | Key::Pools | Key::Recovery | Key::Access | Key::Web => vec![0],
+            Key::Definitions => vec![0],
+            Key::CatalogEntry(v) => v.0.to_be_bytes().to_vec(),
             Key::Node(n) => n.0.to_be_bytes().to_vec(),
             Key::Drive(d) | Key::Removed(d) | Key::DrivePool(d) => d.0.to_be_bytes().to_vec(),
             Key::Volume(v) | Key::Trash(v) | Key::Placement(v) | Key::Quota(v) | Key::Usage(v) => {
@@ -275,6 +287,8 @@ impl Key {
             Table::Jobs => Key::Job(JobId(be64(key)?)),
             Table::Access => Key::Access,
             Table::Web => Key::Web,
+            Table::Definitions => Key::Definitions,
+            Table::CatalogEntries => Key::CatalogEntry(VolumeId(be64(key)?)),
             Table::Pools => Key::Pools,
             Table::DrivePools => Key::DrivePool(DriveId(be64(key)?)),
             Table::Placements => Key::Placement(VolumeId(be64(key)?)),

@@ -269,6 +269,8 @@ impl Service {
             grants: state.grants_for(id),
             publication: state.publication(id),
             retired_name: state.retired_name(id).map(String::from),
+            class_name: state.class_of(id).map(String::from),
+            labels: state.catalog_entry(id).map(|entry| entry.labels.clone()).unwrap_or_default(),
             bad_blocks: self.bad_block_count(state, volume.branch),
         }
     }
@@ -457,6 +459,8 @@ fn volume_line(state: &MetaState, id: VolumeId) -> VolumeListEntry {
         state: volume_state(state, volume.branch, &survey).to_owned(),
         unhealthy_chunks: survey.degraded,
         attached: row.guest().map(|s| s.node),
+        class: state.class_of(id).map(String::from),
+        labels: state.catalog_entry(id).map(|entry| entry.labels.clone()).unwrap_or_default(),
         published_to: state.publication(id).into_iter().flat_map(|publication| publication.hosts).collect(),
         retired_name: state.retired_name(id).map(String::from),
     }

@@ -1,8 +1,9 @@
 //! The handlers of [`AccessOp`], and the attribution of events to their callers.
 
+use super::web::WebOp;
 use super::{
     Access, AccessEvent, AccessOp, AccessRefusal, Applicant, Enrolled, EnrolledMetad, JoinToken, REVOKED_KEY,
-    Role, RotationStep, StoredAuthority, TokenHash, User,
+    RotationStep, StoredAuthority, TokenHash, User, UserRole,
 };
 use crate::api::admin::AdminResponse;
 use crate::api::answer::Response;
@@ -11,9 +12,11 @@ use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
+use crate::state::catalog::{CatalogRefusal, Owner};
 use crate::state::event::EventKind;
 use crate::state::rows::Key;
 use proto::NodeId;
+use roles::Rights;
 
 /// The number of tokens that are kept. Beyond it, the one that expires first is dropped.
 const TOKENS_MAX: usize = 1000;
@@ -181,24 +184,46 @@ impl MetaState {
         replace: bool,
     ) -> Result<AccessEvent, AdminRefusal> {
         check_name(name)?;
+        self.check_rights(&user.role.rights())?;
         let replaced = self.access.users.contains_key(name);
         if replaced && !replace {
             return Err(AccessRefusal::UserExists { name: name.into() }.into());
         }
-        if self.access.users.insert(name.into(), user.clone()).is_some_and(|old| old.role == Role::Admin) {
+        if self.access.users.insert(name.into(), user.clone()).is_some_and(|old| old.role == UserRole::Admin)
+        {
             self.access.cancel_tokens();
         }
-        Ok(AccessEvent::UserCreated { name: name.into(), role: user.role, replaced })
+        Ok(AccessEvent::UserCreated { name: name.into(), role: user.role.clone(), replaced })
     }
 
     fn apply_user_delete(&mut self, name: &str) -> Result<AccessEvent, AdminRefusal> {
         let user =
             self.access.users.remove(name).ok_or_else(|| AccessRefusal::NoUser { name: name.into() })?;
         self.access.grants.remove(name);
-        if user.role == Role::Admin {
+        if user.role == UserRole::Admin {
             self.access.cancel_tokens();
         }
         Ok(AccessEvent::UserDeleted { name: name.into() })
+    }
+
+    /// Refuses rights in a project that does not exist, because a later project of that name would inherit them.
+    pub(super) fn check_rights(&self, rights: &Rights) -> Result<(), AdminRefusal> {
+        match rights.project.clone().filter(|project| self.project(project).is_none()) {
+            Some(name) => Err(CatalogRefusal::NotFound { owner: Owner::Project, name }.into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Deletes the users and the API tokens of a project that is being deleted.
+    pub(crate) fn revoke_project_members(&mut self, at: u64, project: &str) {
+        let is_member = |rights: &Rights| rights.project.as_deref() == Some(project);
+        let users = self.access.users.iter().filter(|(_, user)| is_member(&user.role.rights()));
+        let users = users.map(|(name, _)| AccessOp::UserDelete { name: name.clone() });
+        let tokens = self.web.tokens.iter().filter(|(_, token)| is_member(&token.rights));
+        let tokens = tokens.map(|(name, _)| AccessOp::Web(WebOp::TokenRevoke { name: name.clone() }));
+        for op in Vec::from_iter(users.chain(tokens)) {
+            self.dispatch_access(at, &op).expect("the user or token exists");
+        }
     }
 
     fn apply_node_revoke(&mut self, name: &str) -> Result<AccessEvent, AdminRefusal> {
@@ -234,6 +259,7 @@ impl MetaState {
             | Op::NodeBuild { .. }
             | Op::DriveAdd { .. }
             | Op::Access(_)
+            | Op::Catalog(_)
             | Op::Provision { .. } => {
                 return None;
             }

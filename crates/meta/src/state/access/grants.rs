@@ -1,6 +1,6 @@
 //! The volumes that users may open with NBD over TCP. The nodes enforce the grants.
 
-use super::{AccessEvent, AccessRefusal, Role, User};
+use super::{AccessEvent, AccessRefusal, User};
 use crate::api::admin::AdminResponse;
 use crate::api::answer::Response;
 use crate::api::command::Command;
@@ -9,6 +9,9 @@ use crate::state::MetaState;
 use crate::state::rows::Key;
 use proto::VolumeId;
 use proto::access::{AccessList, Grant, UserAccess};
+use roles::Role;
+use roles::table::OPEN_WITHOUT_GRANT;
+use std::collections::BTreeMap;
 
 impl MetaState {
     /// Sets whether the user's grant is read-only, or with `None` removes it. Returns an event if that is a change.
@@ -41,9 +44,8 @@ impl MetaState {
     /// Grants a new volume to the provisioner that has created it.
     pub(crate) fn grant_to_creator(&mut self, command: &Command, response: &Response) {
         if let Response::Admin(Ok(AdminResponse::VolumeCreated { volume })) = response
-            && let Some(name) =
-                command.caller.as_deref().and_then(|caller| self.access.restricted_user(caller))
-            && self.access.users.get(name).is_some_and(|user| user.role == Role::Provisioner)
+            && let Some(name) = command.caller.as_deref().and_then(|caller| caller.strip_prefix("user/"))
+            && self.access.users.get(name).is_some_and(|user| user.role.rights().role == Role::Provisioner)
         {
             self.access.grants.entry(name.into()).or_default().insert(*volume, false);
             self.mark_dirty(Key::Access);
@@ -66,17 +68,23 @@ impl MetaState {
             .collect()
     }
 
+    /// Returns the volumes that a user may open, each with whether it may only read.
+    fn effective_grants(&self, name: &str, user: &User) -> BTreeMap<VolumeId, bool> {
+        let (mut grants, rights) =
+            (self.access.grants.get(name).cloned().unwrap_or_default(), user.role.rights());
+        if let Some(project) = rights.project.as_ref().filter(|_| rights.allow(OPEN_WITHOUT_GRANT)) {
+            grants.extend(self.volumes_of_project(project).map(|volume| (volume, false)));
+        }
+        grants
+    }
+
     /// Returns the nodes and users whose connections a node accepts.
     pub fn access_list(&self) -> AccessList {
-        let grant = |(volume, read_only): (&VolumeId, &bool)| {
-            Some(Grant {
-                volume: *volume,
-                name: self.volumes.get(volume)?.name.clone(),
-                read_only: *read_only,
-            })
+        let grant = |(volume, read_only): (VolumeId, bool)| {
+            Some(Grant { volume, name: self.volumes.get(&volume)?.name.clone(), read_only })
         };
         let user = |(name, user): (&String, &User)| {
-            let grants = self.access.grants.get(name).into_iter().flatten().filter_map(grant).collect();
+            let grants = self.effective_grants(name, user).into_iter().filter_map(grant).collect();
             UserAccess { name: name.clone(), key: user.key, grants }
         };
         AccessList {

@@ -13,6 +13,7 @@ pub mod web;
 pub use text::{AccessEvent, AccessRefusal};
 
 use proto::{NodeId, ProcessNumber, VolumeId};
+use roles::{Rights, Role};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -60,22 +61,43 @@ pub struct EnrolledMetad {
     pub key: u128,
 }
 
-/// The permissions of a user.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Role {
-    /// Use the whole admin API.
+/// The stored form of a user's [`Rights`]. Convert from and to those instead of naming a variant.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum UserRole {
+    /// An administrator of the whole cluster.
     Admin,
-    /// Only open volumes over NBD.
+    /// A user that only opens volumes over NBD.
     Nbd,
-    /// Create volumes, and manage and open those for which it has a writable grant.
-    Provisioner,
+    /// Any other rights. They need feature level 2.
+    Other(Rights),
+}
+
+impl From<Rights> for UserRole {
+    fn from(rights: Rights) -> UserRole {
+        match (rights.role, &rights.project) {
+            (Role::Admin, None) => UserRole::Admin,
+            (Role::Nbd, None) => UserRole::Nbd,
+            _ => UserRole::Other(rights),
+        }
+    }
+}
+
+impl UserRole {
+    /// Returns the rights that this value stands for.
+    pub fn rights(&self) -> Rights {
+        match self {
+            UserRole::Admin => Rights::cluster(Role::Admin),
+            UserRole::Nbd => Rights::cluster(Role::Nbd),
+            UserRole::Other(rights) => rights.clone(),
+        }
+    }
 }
 
 /// A person or program with a client certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct User {
     /// The user's permissions.
-    pub role: Role,
+    pub role: UserRole,
     /// The key ID of the user's current certificate.
     pub key: u128,
     /// The key ID of the authority that has issued it.
@@ -203,13 +225,6 @@ impl Access {
     /// Returns whether the user has a writable grant for the volume.
     pub fn may_write(&self, user: &str, volume: VolumeId) -> bool {
         self.grants.get(user).and_then(|grants| grants.get(&volume)) == Some(&false)
-    }
-
-    /// Returns the user behind a command's `caller`, unless that is an administrator, a daemon or a local account. A
-    /// user that has just been deleted counts as restricted.
-    pub fn restricted_user<'a>(&self, caller: &'a str) -> Option<&'a str> {
-        let name = caller.strip_prefix("user/")?;
-        self.users.get(name).is_none_or(|user| user.role != Role::Admin).then_some(name)
     }
 
     /// Returns whether the metad with this key ID was removed.

@@ -1,10 +1,11 @@
 //! The events and refusals that concern access to the cluster, and their wording.
 
-use super::Role;
+use super::UserRole;
 use super::web::WebEvent;
 use crate::api::refusal::AdminRefusal;
 use crate::state::settings::format_ms;
 use proto::exit;
+use roles::Rights;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -19,7 +20,7 @@ pub enum AccessEvent {
     MetadDemoted { id: u64 },
     MetadMoved { id: u64, address: String },
     MetadRemoved { id: u64, name: String },
-    UserCreated { name: String, role: Role, replaced: bool },
+    UserCreated { name: String, role: UserRole, replaced: bool },
     UserDeleted { name: String },
     AuthorityAdded,
     AuthoritySwitched,
@@ -57,16 +58,6 @@ impl AccessEvent {
     }
 }
 
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Role::Admin => "admin",
-            Role::Nbd => "nbd",
-            Role::Provisioner => "provisioner",
-        })
-    }
-}
-
 impl fmt::Display for AccessEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -83,10 +74,10 @@ impl fmt::Display for AccessEvent {
             AccessEvent::MetadMoved { id, address } => write!(f, "Metad {id} has moved to {address}"),
             AccessEvent::MetadRemoved { id, name } => write!(f, "Removed metad {id} on {name}"),
             AccessEvent::UserCreated { name, role, replaced: false } => {
-                write!(f, "Created user {name} with role {role}")
+                write!(f, "Created user {name} with role {}", role.rights().describe())
             }
             AccessEvent::UserCreated { name, role, replaced: true } => {
-                write!(f, "Replaced the certificate of user {name}, with role {role}")
+                write!(f, "Replaced the certificate of user {name}, with role {}", role.rights().describe())
             }
             AccessEvent::UserDeleted { name } => write!(f, "Deleted user {name}"),
             AccessEvent::AuthorityAdded => f.write_str("Created a new certificate authority"),
@@ -128,6 +119,8 @@ pub enum AccessRefusal {
     ApiTokenExists { name: String },
     /// No API token has this name.
     NoApiToken { name: String },
+    /// The rights of `caller` do not include `action`, which is a phrase such as `erase data`.
+    Forbidden { caller: String, rights: Rights, action: String },
 }
 
 impl From<AccessRefusal> for AdminRefusal {
@@ -137,10 +130,16 @@ impl From<AccessRefusal> for AdminRefusal {
 }
 
 impl AccessRefusal {
+    /// Builds the refusal for a caller whose rights do not include `action`.
+    pub fn forbidden(caller: &str, rights: &Rights, action: &str) -> AccessRefusal {
+        AccessRefusal::Forbidden { caller: caller.into(), rights: rights.clone(), action: action.into() }
+    }
+
     /// Returns the error code and the exit code.
     pub(crate) fn codes(&self) -> (u16, u8) {
         match self {
             AccessRefusal::NodeOnly => (1003, exit::PERMISSION),
+            AccessRefusal::Forbidden { .. } => (2101, exit::PERMISSION),
             AccessRefusal::MetadExists { .. } => (2104, exit::CONFLICT),
             AccessRefusal::MetadWasRemoved => (2102, exit::PERMISSION),
             AccessRefusal::NoMetad { .. } => (1905, exit::NOT_FOUND),
@@ -152,6 +151,14 @@ impl AccessRefusal {
     /// Returns the message, the cause and the remedy.
     pub(crate) fn text(&self) -> (String, &'static str, String) {
         match self {
+            AccessRefusal::Forbidden { caller, rights, action } => (
+                format!("{caller} ({}) may not {action}", rights.describe()),
+                "the role does not permit this",
+                match &rights.project {
+                    Some(project) => format!("name volumes as {project}/NAME, or ask an administrator"),
+                    None => "ask an administrator; docs/guides/roles.md lists what each role may do".into(),
+                },
+            ),
             AccessRefusal::NodeOnly => (
                 "The join token cannot enroll a metad".into(),
                 "it was created with --node-only",

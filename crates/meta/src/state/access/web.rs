@@ -7,27 +7,10 @@ use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::event::EventKind;
 use crate::state::rows::Key;
+use roles::Rights;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
-
-/// The permissions of an API token.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum TokenRole {
-    /// Use the whole HTTP API.
-    Admin,
-    /// Only read.
-    ReadOnly,
-}
-
-impl fmt::Display for TokenRole {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            TokenRole::Admin => "admin",
-            TokenRole::ReadOnly => "read-only",
-        })
-    }
-}
 
 /// A token for the dashboard, the HTTP API and the metrics pages. The secret itself is not stored.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -35,11 +18,18 @@ pub struct ApiToken {
     /// The digest of the secret.
     pub hash: TokenHash,
     /// The token's permissions.
-    pub role: TokenRole,
+    pub rights: Rights,
     /// Creation time, in Unix milliseconds.
     pub created_ms: u64,
     /// When the token expires, in Unix milliseconds, if ever.
     pub expires_ms: Option<u64>,
+}
+
+impl ApiToken {
+    /// Returns whether the token has not expired by `wall_ms`.
+    pub fn is_current(&self, wall_ms: u64) -> bool {
+        self.expires_ms.is_none_or(|expires| wall_ms < expires)
+    }
 }
 
 /// The URL of a webhook. Its path is often a secret, so it does not appear in debug output.
@@ -68,8 +58,7 @@ impl Web {
 
     /// Returns the token with this digest and its name, unless it has expired by `wall_ms`.
     pub fn valid_token(&self, hash: &[u8], wall_ms: u64) -> Option<(&String, &ApiToken)> {
-        let is_current = |token: &ApiToken| token.expires_ms.is_none_or(|expires| wall_ms < expires);
-        self.tokens.iter().find(|(_, token)| token.hash == hash && is_current(token))
+        self.tokens.iter().find(|(_, token)| token.hash == hash && token.is_current(wall_ms))
     }
 }
 
@@ -78,7 +67,7 @@ impl Web {
 #[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
 pub enum WebOp {
     /// Creates a token that is valid for `ttl_ms`. With `replace`, it takes the place of an existing one.
-    TokenCreate { name: String, hash: TokenHash, role: TokenRole, ttl_ms: Option<u64>, replace: bool },
+    TokenCreate { name: String, hash: TokenHash, rights: Rights, ttl_ms: Option<u64>, replace: bool },
     /// Deletes a token.
     TokenRevoke { name: String },
     /// Sets or removes the webhook.
@@ -89,7 +78,7 @@ pub enum WebOp {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the `Display` implementation describes each variant")]
 pub enum WebEvent {
-    TokenCreated { name: String, role: TokenRole },
+    TokenCreated { name: String, rights: Rights },
     TokenRevoked { name: String },
     WebhookSet,
     WebhookRemoved,
@@ -109,7 +98,9 @@ impl WebEvent {
 impl fmt::Display for WebEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            WebEvent::TokenCreated { name, role } => write!(f, "Created token {name} with role {role}"),
+            WebEvent::TokenCreated { name, rights } => {
+                write!(f, "Created token {name} with role {}", rights.describe())
+            }
             WebEvent::TokenRevoked { name } => write!(f, "Revoked token {name}"),
             WebEvent::WebhookSet => f.write_str("Set the webhook"),
             WebEvent::WebhookRemoved => f.write_str("Removed the webhook"),
@@ -125,14 +116,18 @@ impl MetaState {
 
     pub(super) fn apply_web(&mut self, at: u64, op: &WebOp) -> Decision {
         let event = match op.clone() {
-            WebOp::TokenCreate { name, hash, role, ttl_ms, replace } => {
+            WebOp::TokenCreate { name, hash, rights, ttl_ms, replace } => {
                 check_name(&name)?;
+                self.check_rights(&rights)?;
                 if !replace && self.web.tokens.contains_key(&name) {
                     return Err(AccessRefusal::ApiTokenExists { name }.into());
                 }
                 let expires_ms = ttl_ms.map(|ttl_ms| at.saturating_add(ttl_ms));
-                self.web.tokens.insert(name.clone(), ApiToken { hash, role, created_ms: at, expires_ms });
-                WebEvent::TokenCreated { name, role }
+                self.web.tokens.insert(
+                    name.clone(),
+                    ApiToken { hash, rights: rights.clone(), created_ms: at, expires_ms },
+                );
+                WebEvent::TokenCreated { name, rights }
             }
             WebOp::TokenRevoke { name } => match self.web.tokens.remove(&name) {
                 Some(_) => WebEvent::TokenRevoked { name },

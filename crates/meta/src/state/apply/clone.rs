@@ -91,7 +91,7 @@ impl MetaState {
         class: Class,
         plan: &Plan,
     ) -> Decision {
-        check_name(name)?;
+        self.check_volume_name(name)?;
         check_size(size)?;
         check_copies(class.copies, class.min_in_sync)?;
         if self.index.volume_names.contains_key(name) {

@@ -38,7 +38,11 @@ impl MetaState {
     /// Routes a command to the handler for its topic.
     #[expect(clippy::too_many_lines, reason = "a routing table that lists every operation")]
     pub(super) fn dispatch_op(&mut self, at: u64, op: &Op) -> Response {
+        if let Err(refusal) = self.check_catalog(op) {
+            return Response::Admin(Err(refusal));
+        }
         match op {
+            Op::Catalog(op) => Response::Admin(self.dispatch_catalog(at, op)),
             Op::ClusterInit { cluster, name } => Response::Admin(self.apply_cluster_init(at, *cluster, name)),
             Op::SettingSet { setting } => Response::Admin(self.apply_setting(at, *setting)),
             Op::Access(op) => Response::Admin(self.dispatch_access(at, op)),

@@ -162,6 +162,7 @@ impl MetaState {
 
     /// Refuses a manual snapshot that would exceed the volume's quota.
     pub(crate) fn check_quota(&self, volume: VolumeId) -> Result<(), AdminRefusal> {
+        self.check_snapshot_limit(volume, None)?;
         let Some(quota) = self.quotas.get(&volume) else { return Ok(()) };
         let manual = self.snapshots_of(volume).filter(|(_, s)| self.is_manual(s)).count() as u64;
         let taken = if quota.manual_only { manual } else { self.quota_demand(volume, None) };
@@ -184,7 +185,7 @@ impl MetaState {
     /// Returns the quota that the volume needs: its manual snapshots, plus the steady-state count of each
     /// attached policy and of `more`. A policy that has more snapshots than that, because some are protected
     /// or have clones, counts with its actual number.
-    fn quota_demand(&self, volume: VolumeId, more: Option<PolicyId>) -> u64 {
+    pub(crate) fn quota_demand(&self, volume: VolumeId, more: Option<PolicyId>) -> u64 {
         let (mut manual, mut by_policy) = (0, BTreeMap::<PolicyId, u64>::new());
         for (_, s) in self.snapshots_of(volume) {
             match s.policy.filter(|_| !self.is_manual(s)) {

@@ -10,7 +10,6 @@
 use crate::api::admin::AdminResponse;
 use crate::api::command::Op;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
-use crate::api::validate::check_name;
 use crate::api::view::TrashView;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
@@ -64,7 +63,7 @@ impl MetaState {
 
     /// Restores a volume under `name`, which must be unused.
     fn apply_volume_restore(&mut self, at: u64, id: VolumeId, name: &str) -> Decision {
-        check_name(name)?;
+        self.check_volume_name(name)?;
         let row = self.trash.get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
         if self.index.volume_names.contains_key(name) {
             return Err(AdminRefusal::RestoreNameTaken { name: name.to_owned(), volume: id });
@@ -78,6 +77,7 @@ impl MetaState {
         self.mark_dirty(Key::Volume(id));
         self.record_change(Change::Branch(branch));
         self.label_changed(id, branch);
+        self.catalog_restored(id);
         self.log_event(at, EventKind::VolumeRestored { name: name.to_owned(), was });
         Ok(AdminResponse::VolumeCreated { volume: id })
     }
@@ -112,6 +112,7 @@ impl MetaState {
         }
         self.forget_policies(id);
         self.forget_grants(id);
+        self.catalog_erased(id);
         self.forget_placement(at, id);
         self.set_usage(id, None);
         // Newest first, because a fork must be erased before its parent.

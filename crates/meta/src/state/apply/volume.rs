@@ -6,7 +6,7 @@
 use crate::api::admin::AdminResponse;
 use crate::api::command::{Op, Plan};
 use crate::api::refusal::{AdminRefusal, ObjectKind};
-use crate::api::validate::{check_chunk_shift, check_copies, check_name, check_size};
+use crate::api::validate::{check_chunk_shift, check_copies, check_size};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
@@ -89,7 +89,7 @@ impl MetaState {
         if self.header.cluster.is_none() {
             return Err(AdminRefusal::NoCluster);
         }
-        check_name(name)?;
+        self.check_volume_name(name)?;
         check_size(geometry.size)?;
         check_chunk_shift(geometry.chunk_shift)?;
         check_copies(class.copies, class.min_in_sync)?;
@@ -242,7 +242,7 @@ impl MetaState {
     }
 
     pub(crate) fn apply_volume_rename(&mut self, at: u64, id: VolumeId, from: &str, to: &str) -> Decision {
-        check_name(to)?;
+        self.check_volume_name(to)?;
         let volume = self.live_volume(id)?;
         if volume.name != from {
             return Err(AdminRefusal::Changed { name: volume.name.clone() });
@@ -273,6 +273,7 @@ impl MetaState {
         to.clone_into(&mut self.volumes.get_mut(&id).expect("looked up above").name);
         self.mark_dirty(Key::Volume(id));
         self.label_changed(id, branch);
+        self.catalog_renamed(from, to);
         self.log_event(at, EventKind::VolumeRenamed { from: from.to_owned(), to: to.to_owned() });
         Ok(AdminResponse::Done)
     }

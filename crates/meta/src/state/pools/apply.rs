@@ -11,7 +11,7 @@ use crate::state::event::EventKind;
 use crate::state::model::{JobKind, JobState, Phase};
 use crate::state::rows::Key;
 use proto::{BranchId, DriveId, VolumeId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of named pools.
 const POOLS_MAX: usize = 256;
@@ -55,12 +55,20 @@ impl MetaState {
                 return Err(PoolRefusal::NotInPool { drive: *drive, pool: from.clone() }.into());
             }
         }
-        for volume in self.displaced_volumes(pool, drives).into_iter().filter(|_| !keep_data) {
-            let (placement, need) = (self.placement(volume), self.copies_of(volume));
-            if self.count_domains(&placement, drives) < usize::from(need) {
-                return Err(
-                    PoolRefusal::DrivesNeeded { name: self.volume_label(volume), placement, need }.into()
-                );
+        if *keep_data { Ok(()) } else { self.check_dispensable(pool, drives) }
+    }
+
+    /// Checks that the volumes of other pools than `pool` keep enough failure domains without the drives.
+    fn check_dispensable(&self, pool: &str, drives: &BTreeSet<DriveId>) -> Result<(), AdminRefusal> {
+        let displaced = self.displaced_volumes(pool, drives);
+        let mut domains = BTreeMap::new();
+        for volume in self.volumes.keys().chain(self.trash.keys()) {
+            let (placement, need) = (self.placement(*volume), self.copies_of(*volume));
+            let count = |p: &Placement| [drives, &BTreeSet::new()].map(|without| self.count_domains(p, without));
+            let [after, before] = *domains.entry(placement.clone()).or_insert_with_key(count);
+            let is_affected = displaced.contains(volume) || (after < before && placement.pool != pool);
+            if is_affected && after < usize::from(need) {
+                return Err(PoolRefusal::DrivesNeeded { name: self.volume_label(*volume), placement, need }.into());
             }
         }
         Ok(())
@@ -88,7 +96,7 @@ impl MetaState {
     }
 
     /// Returns the volumes that have replicas on the drives and do not belong to `pool`.
-    pub(crate) fn displaced_volumes(&self, pool: &str, drives: &BTreeSet<DriveId>) -> BTreeSet<VolumeId> {
+    fn displaced_volumes(&self, pool: &str, drives: &BTreeSet<DriveId>) -> BTreeSet<VolumeId> {
         let branches =
             drives.iter().filter_map(|drive| self.branches_on(*drive)).flat_map(|uses| uses.keys());
         let volumes = branches.map(|branch| self.branches[branch].volume);
@@ -176,6 +184,7 @@ impl MetaState {
         let users: Vec<String> = volumes
             .map(|(volume, _)| format!("volume {}", self.volume_label(*volume)))
             .chain(self.drives_in(pool).map(|drive| format!("drive {drive}")))
+            .chain(self.pool_users(pool))
             .collect();
         if !users.is_empty() {
             return Err(PoolRefusal::PoolInUse { pool: pool.into(), users }.into());
@@ -190,7 +199,7 @@ impl MetaState {
         let Registration { node, drive, capacity, path, pool, media } = registration;
         let pool = pool.as_ref().filter(|pool| *pool != DEFAULT_POOL && !self.drives.contains_key(drive));
         let missing = pool.filter(|pool| !self.pool_exists(pool));
-        missing.into_iter().try_for_each(|pool| self.check_new_pool(pool))?;
+        missing.into_iter().try_for_each(|pool| check_name(pool))?;
         self.apply_drive_add(at, *node, *drive, *capacity, path)?;
         missing.into_iter().for_each(|pool| self.add_pool(at, pool));
         self.update_drive_row(*drive, |row| {
@@ -253,13 +262,14 @@ impl MetaState {
         Ok(AdminResponse::JobStarted { job })
     }
 
-    /// Updates the rows after a job of this kind has ended. A cancelled move restores the previous placement.
+    /// Updates the rows after a job of this kind has ended. A cancelled move restores the previous placement,
+    /// unless that can no longer hold all copies.
     pub(crate) fn end_relocation(&mut self, kind: JobKind, state: JobState) {
         match kind {
             JobKind::MoveVolume { volume } => {
                 let VolumeRow { placement, previous } =
                     self.pools.volumes.get(&volume).cloned().unwrap_or_default();
-                let restored = previous.filter(|_| state == JobState::Cancelled);
+                let restored = previous.filter(|previous| state == JobState::Cancelled && self.check_placement(previous, self.copies_of(volume)).is_ok());
                 self.set_initial_placement(volume, restored.unwrap_or(placement));
             }
             JobKind::PoolChange => {

@@ -56,8 +56,6 @@ pub enum ProvisioningRefusal {
     Fenced { name: String },
     /// A host's name is empty, too long or not printable.
     BadHost,
-    /// The caller's role does not allow the request.
-    Forbidden { user: String },
 }
 
 impl From<ProvisioningRefusal> for AdminRefusal {
@@ -74,7 +72,6 @@ impl ProvisioningRefusal {
             ProvisioningRefusal::NotPublished { .. } => (2501, exit::STATE),
             ProvisioningRefusal::Fenced { .. } => (2502, exit::STATE),
             ProvisioningRefusal::BadHost => (1006, exit::USAGE),
-            ProvisioningRefusal::Forbidden { .. } => (2101, exit::PERMISSION),
         }
     }
 
@@ -105,11 +102,6 @@ impl ProvisioningRefusal {
                 "Invalid host name".into(),
                 "a host name has 1 to 256 printable ASCII characters",
                 "use the name of the Kubernetes node".into(),
-            ),
-            ProvisioningRefusal::Forbidden { user } => (
-                format!("User {user} may not make this request"),
-                "a provisioner can only create, grow, snapshot, clone, publish and delete its own volumes",
-                "use the certificate of a user with the role admin".into(),
             ),
         }
     }

@@ -6,7 +6,6 @@
 use super::reconstruct::{Blocker, Reconstructed};
 use crate::api::admin::AdminResponse;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
-use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
@@ -49,7 +48,7 @@ impl MetaState {
     }
 
     fn adopt(&mut self, at: u64, adoption: Adoption, label: &VolumeLabel) -> Decision {
-        check_name(&label.name)?;
+        self.check_volume_name(&label.name)?;
         let (branch, recorded) = (adoption.new[0].0, adoption.new[0].1.label.clone());
         let volume = adoption.replaced.as_ref().map(|(b, _)| self.branches[b].volume).unwrap_or_else(|| {
             self.header.last_volume += 1;

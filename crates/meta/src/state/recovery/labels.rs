@@ -5,7 +5,6 @@
 //! backup. If a drive missed a change and two volumes claim one name, the newer claim wins, whichever is
 //! reported first, and the other volume gets its branch ID as a suffix.
 
-use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::changelog::Change;
 use crate::state::event::EventKind;
@@ -43,7 +42,7 @@ impl MetaState {
         let Some(volume) = self.any_volume(id).filter(|volume| volume.branch == branch).cloned() else {
             return;
         };
-        if self.is_newer_than_label(recorded.as_of, id) && check_name(&recorded.name).is_ok() {
+        if self.is_newer_than_label(recorded.as_of, id) && self.check_volume_name(&recorded.name).is_ok() {
             self.place_volume(at, id, volume, recorded);
         }
         self.correct_label(branch, recorded);

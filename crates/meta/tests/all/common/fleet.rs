@@ -888,7 +888,16 @@ impl Fleet {
 /// Builds a request to clone volume `v`, or one of its snapshots, with default options.
 pub fn clone_request(snapshot: Option<&str>, name: &str, id: u128) -> AdminRequest {
     let (source, snapshot, name) = ("v".into(), snapshot.map(Into::into), name.into());
-    AdminRequest::VolumeClone { source, snapshot, name, size: None, class: None, prefer: None, id }
+    AdminRequest::VolumeClone {
+        source,
+        snapshot,
+        name,
+        size: None,
+        class: None,
+        prefer: None,
+        id,
+        config: Default::default(),
+    }
 }
 
 /// Builds a request to delete a volume with its snapshots.
@@ -905,7 +914,14 @@ pub fn delete_request(name: &str, skip_trash: bool, allow_clones: bool) -> Admin
 /// Builds a request to create a volume of `size` bytes with `copies` replicas.
 pub fn create_request(name: &str, size: u64, chunk_shift: Option<u8>, copies: u8) -> AdminRequest {
     let class = Class::of_copies(copies);
-    AdminRequest::VolumeCreate { name: name.into(), size, chunk_shift, class, prefer: None }
+    AdminRequest::VolumeCreate {
+        name: name.into(),
+        size,
+        chunk_shift,
+        class,
+        prefer: None,
+        config: Default::default(),
+    }
 }
 
 /// Builds a request for the snapshot `volume@snapshot`, with the given snapshot id.

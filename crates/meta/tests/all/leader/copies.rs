@@ -264,7 +264,14 @@ fn create_automatic(fleet: &mut Fleet, name: &str) {
     let (class, chunk_shift) = (Class { automatic: true, ..Class::default() }, Some(24));
     perform(
         fleet,
-        AdminRequest::VolumeCreate { name: name.into(), size: 32 << 20, chunk_shift, class, prefer: None },
+        AdminRequest::VolumeCreate {
+            name: name.into(),
+            size: 32 << 20,
+            chunk_shift,
+            class,
+            prefer: None,
+            config: Default::default(),
+        },
     );
     until_ready(fleet, name);
 }

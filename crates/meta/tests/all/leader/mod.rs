@@ -1,6 +1,7 @@
 //! Tests of the leader service, which run it against the fake nodes of a `Fleet`.
 
 mod auto_balance;
+mod catalog;
 mod clock_jumps;
 mod closing;
 mod copies;
@@ -12,6 +13,7 @@ mod flapping;
 mod health;
 mod maintenance;
 mod ok_to_stop;
+mod pools;
 mod service;
 mod snapshots;
 mod space;

@@ -135,6 +135,7 @@ fn a_single_copy_is_lost_with_its_node() {
         chunk_shift: Some(24),
         class: Class::of_copies(1),
         prefer: Some(NodeId(2)),
+        config: Default::default(),
     };
     fleet.admin(create).expect("created");
     fleet.settle(20);

@@ -1,7 +1,7 @@
 //! Join tokens, revocation across a restore, the callers of events, and the clock that renewals rely on.
 
 use crate::common::World;
-use meta::access::{AccessOp, Applicant, Enrolled, Role, User};
+use meta::access::{AccessOp, Applicant, Enrolled, User, UserRole};
 use meta::{AdminRefusal, AdminResponse, Command, Op};
 use proto::{LogIndex, NodeId, ProcessNumber};
 
@@ -45,14 +45,14 @@ fn unused_tokens_are_cancelled_when_someone_loses_the_right_to_create_them() {
     for (op, cancels) in [
         (AccessOp::TokensCancel, true),
         (AccessOp::UserDelete { name: "ann".into() }, true),
-        (create("ann", Role::Nbd, true), true),
+        (create("ann", UserRole::Nbd, true), true),
         (AccessOp::NodeRevoke { name: "node-1".into() }, true),
         (AccessOp::UserDelete { name: "vm".into() }, false),
-        (create("bob", Role::Admin, false), false),
+        (create("bob", UserRole::Admin, false), false),
     ] {
         let mut world = World::with_nodes(1);
-        world.admin(Op::Access(create("ann", Role::Admin, false))).unwrap();
-        world.admin(Op::Access(create("vm", Role::Nbd, false))).unwrap();
+        world.admin(Op::Access(create("ann", UserRole::Admin, false))).unwrap();
+        world.admin(Op::Access(create("vm", UserRole::Nbd, false))).unwrap();
         create_token(&mut world, 1);
         world.admin(Op::Access(op.clone())).unwrap();
         assert_eq!(

@@ -880,3 +880,32 @@ fn a_frozen_volume_does_not_expire_from_the_trash() {
     ));
     assert_eq!(world.admin(Op::VolumePurge { volume, early: true }), Ok(AdminResponse::Done));
 }
+
+#[test]
+fn a_volume_that_moved_after_the_backup_gets_the_pool_of_its_replicas() {
+    use meta::pools::{Placement, PoolOp};
+    let (mut world, volume, branch) = World::with_volume(6, 16 * MIB);
+    let drives = [4, 5, 6].map(drive_of).into();
+    let create = PoolOp::Assign { pool: "fast".into(), create: true, from: None, drives, keep_data: false };
+    world.admin(Op::Pools(create)).expect("the drives are empty");
+    let backup = world.state.clone();
+    world.admin(Op::Pools(PoolOp::Move { volume, to: Placement::in_pool("fast") })).expect("the move starts");
+    let moving = world.state.clone();
+    let epoch = world.guest(branch, 1).epoch;
+    for n in 1..=3 {
+        assert!(world.place(branch, 0, n + 3, Some(drive_of(n))));
+        let config = world.set_member(branch, 0, n + 3, InSync);
+        let members = config.members.iter().copied().filter(|m| m.location.drive != drive_of(n)).collect();
+        let cause = proto::control::ChangeCause::Removed;
+        let (chunk, from, only_if_down) = (ChunkIndex(0), config.number, Vec::new());
+        world.propose(branch, epoch, vec![proto::control::ChunkChange { chunk, from, members, cause, only_if_down }]);
+    }
+    let truth = restore(&mut world, &backup);
+    report_from(&mut world, &truth, &[1, 2, 3, 4, 5, 6]);
+    assert_eq!(world.state.placement(volume), Placement::in_pool("fast"));
+
+    // A move that was running in the backup is not resumed, and the volume stays where its replicas are.
+    restore(&mut world, &moving);
+    report_from(&mut world, &backup, &[1, 2, 3, 4, 5, 6]);
+    assert_eq!((world.state.volume_move(volume), world.state.placement(volume)), (None, Placement::default()));
+}

@@ -1,0 +1,163 @@
+//! Projects, classes and labels, and the properties that volumes get from them.
+//!
+//! A *project* owns the volumes whose names begin with `PROJECT/`, and has quotas and defaults. A *class* is a named set
+//! of properties. [`property`] lists the properties, and `resolve` has the rules of inheritance. See
+//! `docs/guides/projects.md`.
+//!
+//! # Invariants
+//!
+//! - Only existing volumes, including those in the trash, have a row, and no row is empty.
+//! - Every class that a volume or a project names exists, and so does every policy that a class or a project names.
+//! - No command lets a project grow beyond its quotas. A quota may be lowered below the present usage.
+//! - A volume's project may be missing after a recovery from the drives. It then has no quotas or defaults.
+
+mod apply;
+pub mod property;
+mod quota;
+mod resolve;
+mod text;
+
+pub use property::{Edits, Properties, Property, Value};
+pub use resolve::{DefinitionView, PropertyView, Source};
+pub use text::{CatalogEvent, CatalogRefusal};
+
+use crate::api::command::Plan;
+use crate::state::model::{Class, ClassChange};
+use crate::state::pools::Placement;
+use proto::{BranchId, Generation, VolumeId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The kinds of object that have properties.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum Owner {
+    /// A project.
+    Project,
+    /// A class.
+    Class,
+    /// A volume.
+    Volume,
+}
+
+/// A project or a class.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Definition {
+    /// Its quotas, and the values that it passes on to volumes.
+    pub properties: Properties,
+}
+
+/// The projects and the classes. They are few, and are stored as one row.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Definitions {
+    projects: BTreeMap<String, Definition>,
+    /// One with the name of a preset replaces that preset.
+    classes: BTreeMap<String, Definition>,
+}
+
+/// The time at which a volume moves to the trash.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Expiry {
+    /// The deadline. It is measured in uptime, so that a wrong clock cannot delete a volume early.
+    pub uptime_ms: u64,
+    /// The date that corresponded to it when it was set, for display.
+    pub wall_ms: u64,
+}
+
+/// The catalog's row for one volume.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Entry {
+    /// The volume's class, and its own values of the properties that are inherited continuously.
+    pub local: Properties,
+    /// The values that it took from its class or project when it was created, for display.
+    pub initial: BTreeMap<Property, (Value, Source)>,
+    /// User-defined keys and values.
+    pub labels: BTreeMap<String, String>,
+    /// When the volume expires.
+    pub expiry: Option<Expiry>,
+}
+
+/// The catalog's part of the replicated state.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Catalog {
+    pub(crate) definitions: Definitions,
+    pub(crate) entries: BTreeMap<VolumeId, Entry>,
+}
+
+/// The properties and labels that a request gives to a volume.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Config {
+    /// The properties to set or to inherit again.
+    pub properties: Edits,
+    /// The labels to add or replace.
+    pub labels: BTreeMap<String, String>,
+    /// The keys of the labels to remove.
+    pub remove_labels: BTreeSet<String>,
+}
+
+/// How a write treats an existing project or class.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum WriteMode {
+    /// It must not exist.
+    Create,
+    /// It must exist, and keeps the properties that the write does not mention.
+    Update,
+    /// It is created if necessary, and loses the properties that the write does not mention.
+    Replace,
+}
+
+/// The initial contents of a volume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
+pub enum Contents {
+    /// Zeroes, in chunks of 2 to the power of `chunk_shift` bytes.
+    Empty { chunk_shift: u8 },
+    /// Those of a snapshot.
+    Clone { branch: BranchId, generation: Generation },
+}
+
+/// The settings of a new volume, after its class and its project have supplied their defaults.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Resolved {
+    /// The replication settings.
+    pub class: Class,
+    /// The drives that may hold its replicas.
+    pub placement: Placement,
+    /// The name of the snapshot policy to attach.
+    pub policy: Option<String>,
+    /// Its lifetime in milliseconds.
+    pub expires_after_ms: Option<u64>,
+    /// Its row, without the expiry.
+    pub entry: Entry,
+}
+
+/// A change of the catalog. `owner` is a project or a class.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
+pub enum CatalogOp {
+    /// Creates or changes a project or a class.
+    Define { owner: Owner, name: String, mode: WriteMode, edits: Edits },
+    /// Deletes a project or a class that is not in use. A preset returns to its original properties.
+    Delete { owner: Owner, name: String },
+    /// Creates a volume with properties or labels, or in a project.
+    Create { name: String, size: u64, contents: Contents, plan: Plan, resolved: Box<Resolved> },
+    /// Changes the replication settings, properties and labels of a volume together.
+    Configure { volume: VolumeId, change: ClassChange, config: Config },
+    /// Moves a volume to the trash if it has expired and is not in use.
+    Expire { volume: VolumeId },
+}
+
+/// An administrator's request that concerns the catalog. `owner` is a project or a class.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
+pub enum CatalogRequest {
+    /// As [`CatalogOp::Define`].
+    Define { owner: Owner, name: String, mode: WriteMode, edits: Edits },
+    /// As [`CatalogOp::Delete`].
+    Delete { owner: Owner, name: String },
+    /// Lists the projects or the classes.
+    List { owner: Owner },
+    /// As [`CatalogOp::Configure`], for the volume `name`.
+    Configure { name: String, change: ClassChange, config: Config },
+    /// Returns the properties of the volume `name`, each with its source.
+    Properties { name: String },
+}

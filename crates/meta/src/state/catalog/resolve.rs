@@ -1,0 +1,373 @@
+//! The rules of inheritance, and the read-only views of the catalog.
+//!
+//! A volume's own value comes first, then that of its class, then that of its project. For a
+//! [limit](Property::is_limit), the lower of the last two applies, so that choosing a class cannot lift a project's limit.
+
+use super::property::{self, PRESETS, domain_value};
+use super::{CatalogRefusal, Config, Definition, Entry, Owner, Properties, Property, Resolved, Value};
+use crate::api::refusal::AdminRefusal;
+use crate::api::validate::check_labels;
+use crate::state::MetaState;
+use crate::state::model::{Class, ClassChange};
+use crate::state::pools::{FailureDomain, Placement};
+use proto::VolumeId;
+use proto::names::project_of;
+use proto::qos::Limits;
+use proto::text::format_date;
+use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+/// The origin of a volume's value.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Source {
+    /// Nothing sets the property.
+    Default,
+    /// The volume itself.
+    Local,
+    /// The class with this name.
+    Class(String),
+    /// The project with this name.
+    Project(String),
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Source::Default => f.write_str("default"),
+            Source::Local => f.write_str("local"),
+            Source::Class(name) => write!(f, "class {name}"),
+            Source::Project(name) => write!(f, "project {name}"),
+        }
+    }
+}
+
+/// One property of a volume, for display.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PropertyView {
+    /// The property's name.
+    pub key: String,
+    /// Its formatted value.
+    pub value: String,
+    /// The origin of the value.
+    pub source: Source,
+}
+
+/// A project or a class, for display.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DefinitionView {
+    /// Whether it is a project or a class.
+    pub owner: Owner,
+    /// Its name.
+    pub name: String,
+    /// The keys and formatted values of the properties that it sets.
+    pub properties: Vec<(String, String)>,
+    /// Whether it is a preset class that has not been changed.
+    pub preset: bool,
+    /// The number of its volumes, without those in the trash.
+    pub volumes: u64,
+    /// The sum of their sizes in bytes.
+    pub provisioned: u64,
+}
+
+/// The objects from which one volume gets its properties.
+pub(super) struct Layers<'a> {
+    local: Option<&'a Properties>,
+    class: Option<(&'a str, Cow<'a, Properties>)>,
+    project: Option<(&'a str, &'a Properties)>,
+}
+
+impl Layers<'_> {
+    /// Returns the effective value and its origin, if anything sets the property.
+    pub fn get(&self, property: Property) -> Option<(&Value, Source)> {
+        if let Some(value) = self.local.and_then(|local| local.get(&property)) {
+            return Some((value, Source::Local));
+        }
+        let class = self
+            .class
+            .as_ref()
+            .and_then(|(name, all)| Some((all.get(&property)?, Source::Class((*name).into()))));
+        let project =
+            self.project.and_then(|(name, all)| Some((all.get(&property)?, Source::Project(name.into()))));
+        let rank = |(value, _): &(&Value, Source)| match value.number() {
+            _ if !property.is_limit() => 0,
+            // Without a burst, a volume is the most restricted, unlike without any other limit.
+            None if property == Property::Burst => 0,
+            number => number.unwrap_or(u64::MAX),
+        };
+        class.into_iter().chain(project).min_by_key(rank)
+    }
+
+    pub fn number(&self, property: Property) -> Option<(u64, Source)> {
+        self.get(property).and_then(|(value, source)| Some((value.number()?, source)))
+    }
+}
+
+impl MetaState {
+    /// Looks up a project by name.
+    pub fn project(&self, name: &str) -> Option<&Definition> {
+        self.catalog.definitions.projects.get(name)
+    }
+
+    /// Returns the properties of a class, which may be a preset.
+    pub(crate) fn class_named(&self, name: &str) -> Option<Cow<'_, Properties>> {
+        let stored = self.catalog.definitions.classes.get(name).map(|class| Cow::Borrowed(&class.properties));
+        stored.or_else(|| property::preset(name).map(Cow::Owned))
+    }
+
+    /// Returns the volume's class, own properties, labels and expiry, if it has any.
+    pub fn catalog_entry(&self, volume: VolumeId) -> Option<&Entry> {
+        self.catalog.entries.get(&volume)
+    }
+
+    /// Returns the name of the volume's class.
+    pub fn class_of(&self, volume: VolumeId) -> Option<&str> {
+        self.catalog_entry(volume)?.local.get(&Property::Class)?.name()
+    }
+
+    /// Returns the layers of a volume that has this name and these own properties.
+    pub(super) fn layers<'a>(&'a self, name: &'a str, local: Option<&'a Properties>) -> Layers<'a> {
+        let class = local.and_then(|local| local.get(&Property::Class)?.name());
+        Layers {
+            local,
+            class: class.and_then(|name| Some((name, self.class_named(name)?))),
+            project: project_of(name).and_then(|name| Some((name, &self.project(name)?.properties))),
+        }
+    }
+
+    pub(super) fn layers_of(&self, volume: VolumeId) -> Layers<'_> {
+        let name = self.any_volume(volume).map_or("", |row| &row.name);
+        self.layers(name, self.catalog_entry(volume).map(|entry| &entry.local))
+    }
+
+    /// Returns the limits on the volume's I/O.
+    pub fn limits(&self, volume: VolumeId) -> Limits {
+        let layers = self.layers_of(volume);
+        let number = |property| layers.number(property).map_or(0, |(number, _)| number);
+        match (number(Property::Iops), number(Property::Throughput)) {
+            (0, 0) => Limits::default(),
+            (iops, bytes_per_second) => Limits { iops, bytes_per_second, burst_ms: number(Property::Burst) },
+        }
+    }
+
+    /// Returns the size in bytes up to which the volume may grow by itself.
+    pub fn growth_ceiling(&self, volume: VolumeId) -> Option<u64> {
+        let layers = self.layers_of(volume);
+        let limit = layers.number(Property::MaxVolumeSize).map_or(u64::MAX, |(limit, _)| limit);
+        Some(layers.number(Property::GrowUpTo)?.0.min(limit))
+    }
+
+    /// Returns the volumes outside the trash that expire, each with its deadline in uptime.
+    pub(crate) fn expiries(&self) -> impl Iterator<Item = (VolumeId, u64)> + '_ {
+        let live = self.catalog.entries.iter().filter(|(volume, _)| self.volumes.contains_key(volume));
+        live.filter_map(|(volume, entry)| Some((*volume, entry.expiry?.uptime_ms)))
+    }
+
+    /// Returns the projects and classes that set `property` to `name`, as `project NAME` or `class NAME`.
+    pub(super) fn definitions_naming(&self, property: Property, name: &str) -> Vec<String> {
+        let definitions = &self.catalog.definitions;
+        let all = [(Owner::Project, &definitions.projects), (Owner::Class, &definitions.classes)];
+        let all =
+            all.into_iter().flat_map(|(owner, all)| all.iter().map(move |(user, row)| (owner, user, row)));
+        all.filter(|(.., row)| row.properties.get(&property).and_then(Value::name) == Some(name))
+            .map(|(owner, user, _)| format!("{owner} {user}"))
+            .collect()
+    }
+
+    /// Returns the projects and classes that name the pool, as `project NAME` or `class NAME`.
+    pub fn pool_users(&self, pool: &str) -> Vec<String> {
+        self.definitions_naming(Property::Pool, pool)
+    }
+
+    /// Returns the volumes of a project, without those in the trash.
+    pub fn volumes_of_project(&self, project: &str) -> impl Iterator<Item = VolumeId> + '_ {
+        // `0` follows `/` in ASCII.
+        self.index.volume_names.range(format!("{project}/")..format!("{project}0")).map(|(_, volume)| *volume)
+    }
+
+    pub(crate) fn size_of(&self, volume: VolumeId) -> u64 {
+        self.any_volume(volume).map_or(0, |row| self.branches[&row.branch].geometry.size)
+    }
+
+    /// Determines the settings of the new volume `name`. `class` is `None` if the request leaves the replication
+    /// settings to `source`, which is the volume that it clones.
+    ///
+    /// Within a project, a clone without a class of its own is configured like its source.
+    pub(crate) fn resolve_new(
+        &self,
+        name: &str,
+        config: &Config,
+        class: Option<Class>,
+        source: Option<VolumeId>,
+    ) -> Result<Resolved, AdminRefusal> {
+        check_labels(&config.labels)?;
+        self.check_references(&config.properties)?;
+        let given =
+            config.properties.iter().filter_map(|(property, value)| Some((*property, value.clone()?)));
+        let (mut local, mut initial) = (Properties::from_iter(given), BTreeMap::new());
+        let is_sibling = |source: &VolumeId| project_of(&self.volumes[source].name) == project_of(name);
+        let model = source.filter(|source| !local.contains_key(&Property::Class) && is_sibling(source));
+        if let Some(entry) = model.and_then(|model| self.catalog_entry(model)) {
+            let others = entry.local.iter().filter(|(property, _)| !config.properties.contains_key(property));
+            local.extend(others.map(|(property, value)| (*property, value.clone())));
+        } else if let Some((class, source @ Source::Project(_))) =
+            self.layers(name, Some(&local)).get(Property::Class)
+            && model.is_none()
+        {
+            initial.insert(Property::Class, (class.clone(), source));
+        }
+        local.extend(initial.iter().map(|(property, (value, _))| (*property, value.clone())));
+
+        let layers = self.layers(name, Some(&local));
+        let mut take = |property| {
+            let is_kept = |source: &Source| {
+                model.is_some() && property < Property::SnapshotPolicy && *source != Source::Local
+            };
+            let (value, source) = layers.get(property).filter(|(_, source)| !is_kept(source))?;
+            if source != Source::Local {
+                initial.insert(property, (value.clone(), source));
+            }
+            Some(value.clone())
+        };
+        let placement =
+            self.placement_with(source.map(|source| self.placement(source)).unwrap_or_default(), &mut take);
+        let is_explicit = class.is_some_and(|class| !class.automatic);
+        let inherited = || Some(self.branches[&self.volumes[&source?].branch].class);
+        let mut class = class.or_else(inherited).unwrap_or_default();
+        if !is_explicit
+            && let Some(copies) =
+                take(Property::Copies).and_then(|copies| u8::try_from(copies.number()?).ok())
+        {
+            class = class.with(ClassChange { copies: Some(copies), min_in_sync: None });
+        } else if class.automatic && source.is_none_or(|source| self.placement(source) != placement) {
+            class = class.adjusted_to(self.automatic_copies_in(&placement));
+        }
+        let policy = take(Property::SnapshotPolicy).and_then(|policy| policy.name().map(String::from));
+        let expires_after_ms = take(Property::ExpiresAfter).and_then(|lifetime| lifetime.number());
+        local.retain(|property, value| {
+            !property.is_initial() || (*property == Property::Class && *value != Value::None)
+        });
+        let entry = Entry { local, initial, labels: config.labels.clone(), expiry: None };
+        Ok(Resolved { class, placement, policy, expires_after_ms, entry })
+    }
+
+    /// Returns `base` with the placement properties that `get` yields.
+    pub(super) fn placement_with(
+        &self,
+        base: Placement,
+        mut get: impl FnMut(Property) -> Option<Value>,
+    ) -> Placement {
+        let pool = get(Property::Pool).and_then(|pool| pool.name().map(String::from));
+        let pool = pool.or_else(|| self.pool_with_media(get(Property::Media)?.name()?.parse().ok()?));
+        let is_by_zone =
+            get(Property::FailureDomain).map(|domain| domain == domain_value(FailureDomain::Zone));
+        Placement {
+            pool: pool.unwrap_or(base.pool),
+            domain: is_by_zone
+                .map_or(base.domain, |is| if is { FailureDomain::Zone } else { FailureDomain::Node }),
+            zones: match get(Property::Zones) {
+                Some(Value::Names(zones)) => zones,
+                Some(_) => BTreeSet::new(),
+                None => base.zones,
+            },
+        }
+    }
+
+    /// Fails unless the class, the pool and the policy that `edits` name exist.
+    pub(super) fn check_references(&self, edits: &super::Edits) -> Result<(), AdminRefusal> {
+        let named = |property| edits.get(&property)?.as_ref()?.name();
+        if let Some(name) = named(Property::Class).filter(|name| self.class_named(name).is_none()) {
+            return Err(CatalogRefusal::NotFound { owner: Owner::Class, name: name.into() }.into());
+        }
+        if let Some(name) = named(Property::Pool).filter(|name| !self.pool_exists(name)) {
+            return Err(CatalogRefusal::NoPool { name: name.into() }.into());
+        }
+        named(Property::SnapshotPolicy).map_or(Ok(()), |name| self.find_policy(name).map(drop))
+    }
+
+    /// Describes the properties of a volume that is not in the trash.
+    pub(crate) fn property_views(&self, volume: VolumeId) -> Vec<PropertyView> {
+        let (layers, entry) =
+            (self.layers_of(volume), self.catalog_entry(volume).cloned().unwrap_or_default());
+        let class = self.branches[&self.volumes[&volume].branch].class;
+        let Placement { pool, domain, zones } = self.placement(volume);
+        let names =
+            |names: BTreeSet<String>| if names.is_empty() { Value::None } else { Value::Names(names) };
+        let policies =
+            names(self.policies_of(volume).map(|policy| self.policies[&policy].name.clone()).collect());
+        let actual = [
+            (
+                Property::Class,
+                self.class_of(volume).map_or(Value::None, |name| Value::Name(name.into())),
+                false,
+            ),
+            (Property::Pool, Value::Name(pool.clone()), pool == Placement::default().pool),
+            (Property::Copies, Value::Number(class.copies.into()), class.automatic),
+            (Property::FailureDomain, domain_value(domain), domain == FailureDomain::Node),
+            (Property::Zones, names(zones), false),
+            (Property::SnapshotPolicy, policies, false),
+        ];
+        // A value that has changed since the volume was created no longer comes from its class or project.
+        let initial = actual.into_iter().map(|(property, value, is_default)| {
+            let text = property.format(&value);
+            let by_media =
+                entry.initial.get(&Property::Media).filter(|_| property == Property::Pool && !is_default);
+            let source = match (entry.initial.get(&property), by_media) {
+                (Some((then, source)), _) if property.format(then) == text => source.clone(),
+                (None, Some((_, source))) => source.clone(),
+                _ if is_default || value == Value::None => Source::Default,
+                _ => Source::Local,
+            };
+            PropertyView { key: property.key().into(), value: text, source }
+        });
+        let expiry = entry.expiry.map(|at| format_date(self.header.clock.date_of(at.uptime_ms, at.wall_ms)));
+        let source =
+            entry.initial.get(&Property::ExpiresAfter).map_or(Source::Local, |(_, source)| source.clone());
+        let (value, source) = expiry.map_or(("none".into(), Source::Default), |date| (date, source));
+        let current = Property::ALL
+            .into_iter()
+            .filter(|p| !p.is_initial() && p.applies_to(Owner::Class))
+            .map(|property| {
+                let (value, source) = layers.get(property).unwrap_or((&Value::None, Source::Default));
+                PropertyView { key: property.key().into(), value: property.format(value), source }
+            });
+        initial.chain([PropertyView { key: "expires".into(), value, source }]).chain(current).collect()
+    }
+
+    /// Lists the projects or the classes by name.
+    pub(crate) fn definition_views(&self, owner: Owner) -> Vec<DefinitionView> {
+        let view = |name: &str, properties: &Properties, volumes: &mut dyn Iterator<Item = VolumeId>| {
+            let sizes: Vec<u64> = volumes.map(|volume| self.size_of(volume)).collect();
+            DefinitionView {
+                owner,
+                name: name.into(),
+                properties: properties
+                    .iter()
+                    .map(|(key, value)| (key.to_string(), key.format(value)))
+                    .collect(),
+                preset: owner == Owner::Class && !self.catalog.definitions.classes.contains_key(name),
+                volumes: sizes.len() as u64,
+                provisioned: sizes.into_iter().fold(0, u64::saturating_add),
+            }
+        };
+        let definitions = &self.catalog.definitions;
+        if owner == Owner::Project {
+            let project = |(name, row): (&String, &Definition)| {
+                view(name, &row.properties, &mut self.volumes_of_project(name))
+            };
+            return definitions.projects.iter().map(project).collect();
+        }
+        let names: BTreeSet<&str> = definitions.classes.keys().map(String::as_str).chain(PRESETS).collect();
+        let class = |name| {
+            let mut volumes = self.volumes_of_class(name).filter(|volume| self.volumes.contains_key(volume));
+            Some(view(name, &*self.class_named(name)?, &mut volumes))
+        };
+        names.into_iter().filter_map(class).collect()
+    }
+
+    /// Returns the volumes of a class, including those in the trash.
+    pub(super) fn volumes_of_class<'a>(&'a self, class: &'a str) -> impl Iterator<Item = VolumeId> + 'a {
+        self.catalog.entries.keys().copied().filter(move |volume| self.class_of(*volume) == Some(class))
+    }
+}

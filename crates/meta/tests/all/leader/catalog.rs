@@ -1,0 +1,228 @@
+//! Projects, classes, labels, quotas and expiry.
+
+use crate::common::fleet::*;
+use meta::catalog::{CatalogRequest, Config, Edits, Owner, WriteMode, property};
+use meta::{AdminRequest, AdminResponse, Class, ClassChange};
+use proto::Span;
+use proto::qos::Limits;
+use schedule::Retention;
+
+const MIB: u64 = 1 << 20;
+const NOT_FOUND: u16 = 1007;
+const IN_USE: u16 = 2703;
+const TOO_LARGE: u16 = 2704;
+const QUOTA: u16 = 2705;
+const OVERCOMMITTED: u16 = 2706;
+const SNAPSHOTS: u16 = 2707;
+
+fn edits(owner: Owner, pairs: &str) -> Edits {
+    property::parse(owner, pairs.split(' ').filter_map(|pair| pair.split_once('=')))
+        .expect("the pairs are valid")
+}
+
+fn config(pairs: &str) -> Config {
+    Config { properties: edits(Owner::Volume, pairs), ..Config::default() }
+}
+
+/// The requests of these tests. Each returns the code of a refusal.
+impl Fleet {
+    fn code(&mut self, request: AdminRequest) -> Result<(), u16> {
+        self.admin_delayed(request).map(drop).map_err(|refusal| refusal.code())
+    }
+
+    fn define(&mut self, owner: Owner, name: &str, pairs: &str) -> Result<(), u16> {
+        let (name, edits) = (name.to_owned(), edits(owner, pairs));
+        self.code(AdminRequest::Catalog(CatalogRequest::Define {
+            owner,
+            name,
+            mode: WriteMode::Replace,
+            edits,
+        }))
+    }
+
+    fn undefine(&mut self, owner: Owner, name: &str) -> Result<(), u16> {
+        self.code(AdminRequest::Catalog(CatalogRequest::Delete { owner, name: name.into() }))
+    }
+
+    fn create_with(&mut self, name: &str, mib: u64, pairs: &str) -> Result<(), u16> {
+        let (class, config) = (Class { automatic: true, ..Class::default() }, config(pairs));
+        let (name, size) = (name.to_owned(), mib * MIB);
+        self.code(AdminRequest::VolumeCreate { name, size, chunk_shift: None, class, prefer: None, config })?;
+        self.settle(20);
+        Ok(())
+    }
+
+    fn clone_with(&mut self, source: &str, name: &str, pairs: &str) -> Result<(), u16> {
+        let id = u128::from(self.state.applied().0);
+        let (source, name, config) = (source.to_owned(), name.to_owned(), config(pairs));
+        let (size, class, prefer) = (None, None, None);
+        self.code(AdminRequest::VolumeClone {
+            source,
+            snapshot: None,
+            name,
+            size,
+            class,
+            prefer,
+            id,
+            config,
+        })?;
+        self.settle(20);
+        Ok(())
+    }
+
+    fn configure(&mut self, name: &str, pairs: &str) -> Result<(), u16> {
+        let (name, change, config) = (name.to_owned(), ClassChange::default(), config(pairs));
+        self.code(AdminRequest::Catalog(CatalogRequest::Configure { name, change, config }))
+    }
+
+    /// Returns `VALUE (SOURCE)`.
+    fn property(&mut self, name: &str, key: &str) -> String {
+        let response = self.admin(AdminRequest::Catalog(CatalogRequest::Properties { name: name.into() }));
+        let Ok(AdminResponse::Properties(all)) = response else { panic!("{response:?}") };
+        let found = all.into_iter().find(|property| property.key == key).expect("the key exists");
+        format!("{} ({})", found.value, found.source)
+    }
+
+    fn limits_of(&self, name: &str) -> Limits {
+        self.state.limits(self.state.volume_named(name).expect("the volume exists").0)
+    }
+}
+
+#[test]
+fn limits_follow_the_class_and_project_but_placement_does_not() {
+    let mut fleet = Fleet::new(3);
+    fleet.define(Owner::Class, "db", "iops=9000 throughput=200MB/s copies=2").unwrap();
+    fleet.define(Owner::Project, "lab", "class=db iops=1000").unwrap();
+    fleet.create_with("lab/v", 8, "").unwrap();
+    assert_eq!(fleet.property("lab/v", "class"), "db (project lab)");
+    assert_eq!(fleet.property("lab/v", "copies"), "2 (class db)");
+    assert_eq!(
+        fleet.property("lab/v", "iops"),
+        "1000 (project lab)",
+        "a class cannot lift a project's limit"
+    );
+    assert_eq!(fleet.limits_of("lab/v"), Limits { iops: 1000, bytes_per_second: 200_000_000, burst_ms: 0 });
+
+    fleet.define(Owner::Class, "db", "iops=500 copies=1").unwrap();
+    assert_eq!(fleet.property("lab/v", "iops"), "500 (class db)");
+    assert_eq!((fleet.show("lab/v").class.copies, fleet.limits_of("lab/v").bytes_per_second), (2, 0));
+    fleet.configure("lab/v", "iops=none copies=3").unwrap();
+    assert_eq!(
+        (fleet.limits_of("lab/v"), fleet.property("lab/v", "copies")),
+        (Limits::default(), "3 (local)".into())
+    );
+    fleet.configure("lab/v", "iops=inherit").unwrap();
+    assert_eq!(fleet.configure("lab/v", "iops=77 pool=default"), Err(2702));
+    assert_eq!(fleet.configure("lab/v", "iops=77 copies=5").map_err(drop), Err(()));
+    fleet.restart_metads();
+    assert_eq!(fleet.limits_of("lab/v").iops, 500, "a refused change has no effect");
+}
+
+#[test]
+fn a_clone_is_configured_like_its_source_only_within_its_project() {
+    let mut fleet = Fleet::new(3);
+    fleet.define(Owner::Project, "a", "copies=1").unwrap();
+    fleet.define(Owner::Project, "b", "class=standard copies=3").unwrap();
+    fleet.create_with("a/v", 8, "copies=2 iops=70").unwrap();
+    fleet.clone_with("a/v", "a/w", "burst=1s").unwrap();
+    assert_eq!((fleet.show("a/w").class.copies, fleet.limits_of("a/w").iops), (2, 70));
+    fleet.clone_with("a/v", "b/w", "").unwrap();
+    assert_eq!((fleet.show("b/w").class.copies, fleet.limits_of("b/w").iops), (3, 5000));
+    assert_eq!(fleet.clone_with("a/v", "c/w", ""), Err(NOT_FOUND));
+}
+
+#[test]
+fn no_way_into_a_project_exceeds_its_quota() {
+    let mut fleet = Fleet::new(3);
+    fleet.define(Owner::Project, "p", "quota=20MiB max_volume_size=12MiB").unwrap();
+    fleet.define(Owner::Project, "p2", "").unwrap();
+    for (name, mib) in [("p/a", 12), ("p/b", 4), ("p2/x", 8), ("outside", 8)] {
+        fleet.create_with(name, mib, "").unwrap();
+    }
+    let resize =
+        |name: &str, mib| AdminRequest::VolumeResize { name: name.into(), size: mib * MIB, shrink: None };
+    let restore = |to: &str| AdminRequest::VolumeRestore { name: "p2/x".into(), to: Some(to.into()) };
+    assert_eq!(fleet.create_with("p/c", 5, ""), Err(QUOTA));
+    assert_eq!(fleet.create_with("p/a", 12, ""), Err(1008), "a repeated creation reports the conflict");
+    assert_eq!(fleet.clone_with("outside", "p/c", ""), Err(QUOTA));
+    assert_eq!((fleet.code(resize("p/b", 9)), fleet.code(resize("p/a", 13))), (Err(QUOTA), Err(TOO_LARGE)));
+    assert_eq!(
+        fleet.code(AdminRequest::VolumeRename { name: "outside".into(), to: "p/c".into() }),
+        Err(QUOTA)
+    );
+    fleet.code(delete_request("p2/x", false, false)).unwrap();
+    assert_eq!((fleet.code(restore("p/x")), fleet.code(restore("q/x"))), (Err(QUOTA), Err(NOT_FOUND)));
+    fleet.code(resize("p/b", 8)).unwrap();
+
+    fleet.define(Owner::Project, "p", "quota=1MiB").unwrap();
+    fleet.code(AdminRequest::VolumeRename { name: "p/a".into(), to: "p/renamed".into() }).unwrap();
+    assert_eq!(fleet.undefine(Owner::Project, "p2"), Err(IN_USE), "its volume is in the trash");
+    fleet.code(restore("x")).unwrap();
+    fleet.undefine(Owner::Project, "p2").unwrap();
+    for name in ["p/", "/v", "p/a/b", "p/.."] {
+        assert!(
+            fleet.create_with(name, 1, "").is_err_and(|code| code != NOT_FOUND && code != QUOTA),
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn overcommit_counts_every_copy_of_every_volume_in_the_pool() {
+    let mut fleet = Fleet::new(3);
+    let drive_mib = fleet.state.drives().values().next().unwrap().capacity / MIB;
+    fleet.define(Owner::Project, "p", "overcommit=2%").unwrap();
+    fleet.create_with("outside", drive_mib / 100, "").unwrap();
+    assert_eq!(fleet.create_with("p/v", drive_mib / 50, ""), Err(OVERCOMMITTED));
+    fleet.create_with("p/v", drive_mib / 50, "copies=1").unwrap();
+}
+
+#[test]
+fn the_snapshot_limit_counts_what_the_policy_of_the_class_retains() {
+    let mut fleet = Fleet::new(3);
+    let (schedules, retention) = (vec!["daily".into()], Retention { last: 2, ..Retention::default() });
+    assert_eq!(fleet.define(Owner::Class, "c", "snapshot_policy=daily"), Err(NOT_FOUND));
+    fleet
+        .code(AdminRequest::PolicyCreate { name: "daily".into(), schedules, jitter_ms: 0, retention })
+        .unwrap();
+    fleet.define(Owner::Class, "c", "snapshot_policy=daily max_snapshots=1").unwrap();
+    assert_eq!(fleet.create_with("v", 8, "class=c"), Err(SNAPSHOTS));
+    assert_eq!(fleet.code(AdminRequest::PolicyDelete { name: "daily".into() }), Err(IN_USE));
+
+    fleet.define(Owner::Class, "c", "snapshot_policy=daily max_snapshots=3").unwrap();
+    fleet.create_with("v", 8, "class=c").unwrap();
+    assert_eq!(fleet.property("v", "snapshot_policy"), "daily (class c)");
+    fleet.code(snapshot_request("v", "a", 1)).unwrap();
+    assert_eq!(fleet.code(snapshot_request("v", "b", 2)), Err(SNAPSHOTS));
+    assert_eq!(fleet.undefine(Owner::Class, "c"), Err(IN_USE));
+}
+
+#[test]
+fn a_preset_can_be_changed_and_reset_but_not_deleted() {
+    let mut fleet = Fleet::new(3);
+    fleet.create_with("v", 8, "class=standard").unwrap();
+    assert_eq!(fleet.undefine(Owner::Class, "standard"), Err(IN_USE));
+    fleet.define(Owner::Class, "standard", "iops=11").unwrap();
+    assert_eq!(fleet.limits_of("v").iops, 11);
+    fleet.undefine(Owner::Class, "standard").unwrap();
+    assert_eq!(fleet.limits_of("v").iops, 5000);
+}
+
+#[test]
+fn an_expired_volume_goes_to_the_trash_once_it_is_detached_and_stays_restored() {
+    let mut fleet = Fleet::new(3);
+    for name in ["idle", "attached", "extended"] {
+        fleet.create_with(name, 8, "class=scratch expires_after=1m").unwrap();
+    }
+    assert_eq!(fleet.show("idle").class.copies, 1);
+    let branch = fleet.state.volume_named("attached").unwrap().1.branch;
+    fleet.guest(1, branch);
+    fleet.configure("extended", "expires_after=none").unwrap();
+    fleet.run(Span::secs(30));
+    assert!(fleet.state.trash().is_empty());
+    fleet.change_leader();
+    fleet.until("the idle volume has expired", 40, |fleet| fleet.state.volume_named("idle").is_none());
+    fleet.code(AdminRequest::VolumeRestore { name: "idle".into(), to: None }).unwrap();
+    fleet.run(Span::secs(90));
+    assert_eq!((fleet.state.volumes().len(), fleet.event_messages("VolumeExpired").len()), (3, 1));
+}
