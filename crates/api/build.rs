@@ -6,6 +6,8 @@ const FILES: &[&str] = &[
     "blockd/error.proto",
     "blockd/telemetry.proto",
     "blockd/node.proto",
+    "blockd/catalog.proto",
+    "blockd/pools.proto",
     "blockd/provisioning.proto",
     "blockd/cluster.proto",
     "blockd/access.proto",

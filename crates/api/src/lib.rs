@@ -6,6 +6,7 @@
 //! | File | Caller and server | Purpose |
 //! | --- | --- | --- |
 //! | `cluster.proto` | blockctl to metad | Cluster, node, drive, volume and snapshot management |
+//! | `catalog.proto` | blockctl to metad | The messages for projects, classes and properties |
 //! | `provisioning.proto` | The CSI driver to metad | The messages that publish and retire volumes |
 //! | `access.proto` | blockctl and daemons to metad | Creating or joining a cluster, and renewing certificates |
 //! | `admin.proto` | blockctl to blockd | Status, drives and shutdown of one node |

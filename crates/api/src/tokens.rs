@@ -12,9 +12,26 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, sleep, timeout};
 
-/// The gRPC header with which a client of metad's local socket names the token for which it acts. The event log then
-/// shows the caller as `token/NAME`.
+/// The gRPC header with which a client of metad's local socket names the token for which it acts. The leader then
+/// allows only what that token may do, and logs the caller as `token/NAME`.
 pub const CALLER_HEADER: &str = "blockd-token";
+/// The gRPC header with the IP address of the client for which a request is made. metad believes it only from its
+/// local socket and from other metads.
+pub const ADDRESS_HEADER: &str = "blockd-client-address";
+
+impl ApiToken {
+    /// Returns the token's rights, or `None` if its role is from a later release.
+    #[must_use]
+    pub fn rights(&self) -> Option<roles::Rights> {
+        self.role.parse().ok()
+    }
+
+    /// Returns whether [`roles::table`] allows `action` to the token.
+    #[must_use]
+    pub fn may(&self, action: &str) -> bool {
+        self.rights().is_some_and(|rights| rights.allow(action))
+    }
+}
 
 /// How long to wait for the leader if the token has been valid before.
 const KNOWN_TIMEOUT: Duration = Duration::from_secs(1);

@@ -27,6 +27,7 @@ pub mod discovery;
 pub mod memory_server;
 pub mod nbd_client;
 mod nbd_tls;
+pub mod selector;
 mod survey;
 pub mod uri;
 

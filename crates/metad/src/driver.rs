@@ -33,6 +33,7 @@ pub type AdminResult = Option<Result<AdminResponse, AdminRefusal>>;
 type Read = Box<dyn FnOnce(&MetaState) + Send>;
 
 /// A message to the driver task. Most variants correspond to a method of [`Driver`].
+#[expect(clippy::large_enum_variant, reason = "a few hundred bytes per request are cheaper than an allocation")]
 pub enum DriverCall {
     Node {
         from: NodeId,
@@ -40,7 +41,7 @@ pub enum DriverCall {
         done: oneshot::Sender<MetaResponse>,
     },
     Admin {
-        caller: Option<String>,
+        caller: Option<meta::Caller>,
         dry_run: Option<RequestId>,
         id: Option<RequestId>,
         request: AdminRequest,

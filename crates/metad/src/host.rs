@@ -3,7 +3,7 @@
 //! A metad needs a credential before it has a Raft id or can speak TLS. [`Host`] serves the local socket from
 //! the start, and runs the `Metad` as soon as there is a credential.
 
-use crate::access::gate::{self, METAD_PATH};
+use crate::access::gate::{self, METAD_PATH, TOKEN_PREFIX};
 use crate::access::upstream::{Advertised, redirect_in};
 use crate::config::{Config, WEB_PORT};
 use crate::metrics;
@@ -196,25 +196,28 @@ async fn route(local: &LocalRpc, own: &axum::Router, mut request: Request) -> Re
         Some(uid) if uid == rustix::process::geteuid().as_raw() => format!("uid{uid}"),
         _ => return Err(Status::permission_denied("only root and metad's own user may use this socket")),
     };
-    // The dashboard names the token for which it acts. Any client of this socket is an administrator already.
-    let token = request.headers().get(api::tokens::CALLER_HEADER).and_then(|name| name.to_str().ok());
-    let account = token.map_or(account, |name| format!("token/{name:.64}"));
-    let caller = format!("{account}@{}", local.host_name());
-    if request.uri().path() == METAD_PATH {
+    // The dashboard names the token for which it acts, which can only reduce the rights of this socket's client.
+    let token = request.headers().get(api::tokens::CALLER_HEADER).cloned();
+    let name = token.as_ref().map(|name| name.to_str().unwrap_or_default());
+    let (account, host) = (name.map_or(account, |name| format!("{TOKEN_PREFIX}{name}")), local.host_name());
+    if request.uri().path() == METAD_PATH && token.is_none() {
         *request.uri_mut() = Uri::from_static("/blockd.v1.LocalService/Metad");
     }
     if request.uri().path().starts_with("/blockd.v1.LocalService/") {
-        return Ok(gate::serve_local(caller, own, request).await);
+        return Ok(gate::serve_local((&account, &host), local.running(), own, request).await);
     }
     let running = local.running().ok_or_else(|| api::error::not_leader(None))?;
     let (head, body) = request.into_parts();
     let body = axum::body::to_bytes(body, api::MESSAGE_MAX).await.map_err(crate::rpc::internal)?;
-    let request = Request::from_parts(head.clone(), Body::from(body.clone()));
-    let response = gate::serve_local(caller, &running.admin, request).await;
-    match redirect_in(&response) {
-        None => Ok(response),
-        Some(_) => running.members.upstream.forward(head, body, &account).await,
+    // Only the leader can tell whether a token is valid.
+    if token.is_none() || running.members.leadership.check().is_ok() {
+        let request = Request::from_parts(head.clone(), Body::from(body.clone()));
+        let response = gate::serve_local((&account, &host), Some(running), &running.admin, request).await;
+        if redirect_in(&response).is_none() {
+            return Ok(response);
+        }
     }
+    running.members.upstream.forward(head, body, &account).await
 }
 
 /// Binds the local socket, replacing one that a dead process has left behind.

@@ -3,7 +3,7 @@
 //! Raw free space divided by the number of copies overstates it, because the copies of a chunk must be in different
 //! failure domains. The estimates assume that the balancer keeps the drives of each domain evenly filled.
 
-use api::v1::{CapacitySummary, Drive, Node};
+use api::v1::{CapacitySummary, Drive, Node, Pool};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The default number of copies of a volume.
@@ -101,6 +101,29 @@ pub fn summarize(nodes: &[Node], drives: &[Drive], totals: Totals) -> CapacitySu
     }
 }
 
+/// Corrects the summary of a cluster that has `pools`, because all copies of a chunk are in one pool.
+#[must_use]
+pub fn limit_to_pools(cluster: CapacitySummary, pools: &[Pool]) -> CapacitySummary {
+    if pools.is_empty() {
+        return cluster;
+    }
+    let parts = || pools.iter().filter_map(|pool| pool.capacity.as_ref());
+    let (stored, usable_free) = (parts().map(|p| p.stored).sum(), parts().map(|p| p.usable_free).sum());
+    let after_loss = || parts().filter_map(|part| Some((part.free_after_node_loss?, &part.critical_node)));
+    let worst = after_loss().min();
+    CapacitySummary {
+        copies: parts().map(|part| part.copies).max().unwrap_or(cluster.copies),
+        usable: stored + usable_free,
+        stored,
+        usable_free,
+        // Space in other pools does not help a pool that cannot rebuild.
+        free_after_node_loss: worst.map(|(free, _)| if free < 0 { free } else { after_loss().map(|p| p.0).sum() }),
+        critical_node: worst.map(|(_, node)| node.clone()).unwrap_or_default(),
+        days_until_full: cluster.growth_per_day.filter(|rate| *rate > 0.0).map(|rate| usable_free as f64 / rate),
+        ..cluster
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -138,6 +161,16 @@ mod tests {
         let summary = summary(&cluster(&sizes));
         assert_eq!(summary.usable_free, 200);
         assert_eq!((summary.free_after_node_loss, &*summary.critical_node), (Some(-167), "n4"));
+    }
+
+    #[test]
+    fn copies_do_not_span_pools() {
+        // Each pool is limited by its small drive, although the cluster as a whole has four large ones.
+        let all = cluster(&[900, 900, 100, 900, 900, 200].map(|size| ("", size, 0)));
+        let pool = |drives: &[Drive]| Pool { capacity: Some(summary(&(all.0.clone(), drives.into()))), ..Pool::default() };
+        let limited = limit_to_pools(summary(&all), &[pool(&all.1[..3]), pool(&all.1[3..])]);
+        assert_eq!((summary(&all).usable_free, limited.usable_free, limited.raw), (1300, 300, 3900));
+        assert_eq!((limited.free_after_node_loss, limited.days_until_full), (None, Some(6.0)));
     }
 
     #[test]

@@ -41,6 +41,7 @@ impl Cluster {
     pub fn add_to(&self, page: &mut Page) {
         self.sample.status.iter().for_each(|status| add_status(page, status));
         self.sample.capacity.iter().for_each(|capacity| add_capacity(page, capacity));
+        self.add_pools(page);
         self.add_members(page);
         self.add_volumes(page);
         self.add_work(page);
@@ -57,6 +58,19 @@ impl Cluster {
 
     fn nodes(&self) -> impl Iterator<Item = &v1::Node> {
         self.sample.nodes.iter().filter_map(|sample| sample.node.as_ref())
+    }
+
+    fn add_pools(&self, page: &mut Page) {
+        let mut add = |name, help, value: fn(&v1::CapacitySummary) -> u64| {
+            let series = self.sample.pools.iter().filter_map(|pool| Some((label("pool", &pool.name), Gauge(value(pool.capacity.as_ref()?)))));
+            page.add_family(name, help, series);
+        };
+        add("blockd_pool_raw_bytes", "Capacity of the pool's drives", |pool| pool.raw);
+        add("blockd_pool_raw_used_bytes", "Allocated space, counting every copy", |pool| pool.raw_used);
+        add("blockd_pool_stored_bytes", "Stored data, counting one copy", |pool| pool.stored);
+        add("blockd_pool_usable_free_bytes", "Data that can still be written", |pool| pool.usable_free);
+        add("blockd_pool_usable_bytes", "Stored data plus usable free space", |pool| pool.usable);
+        add("blockd_pool_provisioned_bytes", "Sum of the sizes of the volumes", |pool| pool.provisioned);
     }
 
     fn add_members(&self, page: &mut Page) {
@@ -217,6 +231,7 @@ mod tests {
             nodes: vec![v1::NodeSample { node, reporting: true, ..Default::default() }],
             drives: vec![v1::DriveSample { drive: Some(Default::default()), ..Default::default() }],
             metads: vec![v1::MetadSample { metad: Some(Default::default()), ..Default::default() }],
+            pools: vec![v1::Pool { capacity: Some(Default::default()), ..Default::default() }],
             jobs: vec![v1::Job { state: "running".into(), ..Default::default() }],
             ..Default::default()
         };

@@ -137,6 +137,7 @@ impl NewVolume {
             fail_when_degraded: false,
             near,
             request_id,
+            config: None,
         };
         retry_on(Code::NotFound, cluster.create_clone(request).await)
     }

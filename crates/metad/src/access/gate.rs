@@ -1,18 +1,24 @@
 //! Decides whether a request may reach its service, and makes its caller known to the handler.
 //!
-//! The decision depends only on the client's certificate and the request's path, and is made before the body is
-//! read. A path that is not listed in [`Need::of`] requires an administrator.
+//! The decision depends only on the client's certificate or token and on the request's path, and is made before the
+//! body is read. [`roles::table`] has the rules. The leader's service checks the objects that a request names.
 
 use super::refuse;
 use super::roster::{Roster, Standing};
 use super::upstream::Upstream;
 use crate::driver::Driver;
+use crate::rpc::cluster::refused;
 use crate::rpc::leadership::Leadership;
+use crate::server::Running;
+use api::tokens::ADDRESS_HEADER;
 use axum::extract::Request;
 use axum::response::Response;
-use meta::access::Role;
+use meta::Caller;
+use meta::access::AccessRefusal;
 use pki::{Certificate, Subject};
 use proto::{NodeId, exit};
+use roles::Principal;
+use std::net::IpAddr;
 use std::sync::Arc;
 use tonic::Status;
 use tower::ServiceExt;
@@ -22,24 +28,8 @@ pub const CALLER_HEADER: &str = "blockd-caller";
 /// The path of the call that every metad answers by itself.
 pub const METAD_PATH: &str = "/blockd.v1.ClusterService/Metad";
 
-/// The calls of `ClusterService` that a provisioner may make. The leader confines them to its own volumes.
-const PROVISIONER_CALLS: [&str; 15] = [
-    "CreateVolume",
-    "CloneVolume",
-    "ListVolumes",
-    "ShowVolume",
-    "WaitVolume",
-    "ResizeVolume",
-    "CreateSnapshots",
-    "ListSnapshots",
-    "ShowSnapshot",
-    "PublishVolume",
-    "UnpublishVolume",
-    "ClaimVolume",
-    "RetireVolume",
-    "ReleaseSnapshot",
-    "DescribeStorage",
-];
+/// The start of an account that stands for an API token. The token's name follows.
+pub const TOKEN_PREFIX: &str = "token/";
 
 /// A client that has presented a certificate of the cluster.
 #[derive(Debug)]
@@ -49,35 +39,80 @@ pub struct Peer {
     pub certificate: Certificate,
 }
 
-/// The connection info of a TCP client, which is `None` if the client is anonymous.
-pub type PeerInfo = Option<Arc<Peer>>;
+/// The connection info of a TCP client.
+#[derive(Clone, Default)]
+pub struct PeerInfo {
+    /// `None` if the client is anonymous.
+    pub peer: Option<Arc<Peer>>,
+    pub address: Option<IpAddr>,
+}
 
 /// The origin of the request that the current task handles.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 struct Origin {
-    /// The name for the event log.
-    name: Option<String>,
-    peer: PeerInfo,
-    local: bool,
+    caller: Caller,
+    peer: Option<Arc<Peer>>,
 }
 
 tokio::task_local! {
     static ORIGIN: Origin;
 }
 
-/// Returns the name of the current request's caller, for the event log.
-pub fn caller() -> Option<String> {
-    ORIGIN.try_with(|origin| origin.name.clone()).ok().flatten()
+impl Origin {
+    /// Returns an anonymous origin.
+    fn new(request: &Request, address: String) -> Origin {
+        let (caller, action) = (audit::ANONYMOUS.into(), roles::grpc_action(request.uri().path()).into());
+        let entry = audit::Entry { caller, address, action, ..Default::default() };
+        Origin { caller: Caller { principal: Principal::Anonymous, entry }, peer: None }
+    }
+
+    /// Makes `account` on `host` the caller. An account that stands for a token has only the token's rights.
+    fn act_for(&mut self, account: &str, host: &str, roster: &Roster) -> Result<(), Status> {
+        self.caller.entry.caller = format!("{account}@{host}");
+        if let Some(name) = account.strip_prefix(TOKEN_PREFIX) {
+            let token = roster.web.tokens.get(name).filter(|token| token.is_current(daemon::wall_ms()));
+            let text = ["the token is not valid", "it is unknown, revoked or expired", "blockctl token list"];
+            let token = token.ok_or_else(|| refuse(2102, exit::PERMISSION, text))?;
+            self.caller.principal = Principal::Holder(token.rights.clone());
+        }
+        Ok(())
+    }
+
+    /// Fails unless the table allows the call.
+    fn authorize(&self) -> Result<(), Status> {
+        let Caller { principal, entry: audit::Entry { caller, action, .. } } = &self.caller;
+        match principal {
+            _ if principal.may(action) => Ok(()),
+            Principal::Anonymous => Err(anonymous()),
+            // This is also what a client of a later release expects from a call that is too new.
+            _ if !roles::table::lists(action) => {
+                Err(Status::unimplemented(format!("unknown call {action:.80}")))
+            }
+            Principal::Holder(rights) => {
+                Err(refused(&AccessRefusal::forbidden(caller, rights, &format!("call {action}")).into()))
+            }
+            _ => Err(forbidden(caller, &format!("call {action}"))),
+        }
+    }
+
+    /// Passes the request on to `routes` if it was `admitted`.
+    async fn serve(self, admitted: Result<(), Status>, routes: &axum::Router, request: Request) -> Response {
+        if let Err(status) = admitted {
+            return status.into_http();
+        }
+        let Ok(response) = ORIGIN.scope(self, routes.clone().oneshot(request)).await;
+        response
+    }
 }
 
-/// Returns whether the current request has arrived on the local socket.
-pub fn is_local() -> bool {
-    ORIGIN.try_with(|origin| origin.local).unwrap_or(false)
+/// Returns the caller of the current request.
+pub fn caller() -> Option<Caller> {
+    ORIGIN.try_with(|origin| origin.caller.clone()).ok()
 }
 
-/// Returns whether the current request comes from an administrator or from another metad.
-pub fn is_privileged(roster: &Roster) -> bool {
-    is_local() || peer().is_ok_and(|peer| Need::Admin.check(&peer.subject, roster).is_ok())
+/// Returns the rights of the current request's caller.
+pub fn principal() -> Principal {
+    caller().map_or(Principal::Anonymous, |caller| caller.principal)
 }
 
 /// Returns the TLS client of the current request.
@@ -95,14 +130,24 @@ pub fn node() -> Result<NodeId, Status> {
     }
 }
 
-/// Handles a request from the local socket on behalf of the caller `name`.
-pub async fn serve_local(name: String, routes: &axum::Router, request: Request) -> Response {
-    serve(Origin { name: Some(name), peer: None, local: true }, routes, request).await
+/// Handles a request from the local socket on behalf of `account`. `running` is `None` until this metad is enrolled.
+pub async fn serve_local(
+    (account, host): (&str, &str),
+    running: Option<&Running>,
+    routes: &axum::Router,
+    request: Request,
+) -> Response {
+    let mut origin = Origin::new(&request, forwarded_address(&request));
+    origin.caller.principal = Principal::Root;
+    let roster = running.map(|running| running.driver.roster()).unwrap_or_default();
+    let admitted = origin.act_for(account, host, &roster).and_then(|()| origin.authorize());
+    origin.serve(admitted, routes, request).await
 }
 
-async fn serve(origin: Origin, routes: &axum::Router, request: Request) -> Response {
-    let Ok(response) = ORIGIN.scope(origin, routes.clone().oneshot(request)).await;
-    response
+/// Returns the address of the client behind a request that has passed through a local socket.
+fn forwarded_address(request: &Request) -> String {
+    let address = request.headers().get(ADDRESS_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
+    address.map_or_else(|| "local".into(), |address: IpAddr| address.to_string())
 }
 
 fn anonymous() -> Status {
@@ -111,7 +156,7 @@ fn anonymous() -> Status {
 }
 
 /// Builds the refusal for a client whose kind of certificate does not permit `action`.
-pub fn forbidden(subject: &Subject, action: &str) -> Status {
+pub fn forbidden(subject: &impl std::fmt::Display, action: &str) -> Status {
     let fix = "to administer the cluster, use the certificate of a user with the role admin";
     refuse(
         2101,
@@ -141,51 +186,13 @@ fn revoked(subject: &Subject, roster: &Roster) -> Status {
     refuse(2102, exit::PERMISSION, text)
 }
 
-/// The kind of client that a call is for.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Need {
-    Anyone,
-    Node,
-    Daemon,
-    Metad,
-    /// Like `Provisioner`, but a metad need not be known yet.
-    Identify,
-    /// Like `Admin`, but also for provisioners.
-    Provisioner,
-    Admin,
-}
-
-impl Need {
-    fn of(path: &str) -> Need {
-        match path {
-            "/blockd.v1.EnrollmentService/Enroll" => Need::Anyone,
-            "/blockd.v1.EnrollmentService/Renew" => Need::Daemon,
-            METAD_PATH => Need::Identify,
-            _ if path.starts_with("/blockd.v1.NodeService/") => Need::Node,
-            _ if path.starts_with("/blockd.v1.RaftService/") => Need::Metad,
-            _ => match path.strip_prefix("/blockd.v1.ClusterService/") {
-                Some(call) if PROVISIONER_CALLS.contains(&call) => Need::Provisioner,
-                _ => Need::Admin,
-            },
-        }
-    }
-
-    /// Fails unless this kind of subject may make the call.
-    fn check(self, subject: &Subject, roster: &Roster) -> Result<(), Status> {
-        // An unknown user is refused afterwards, because of its standing.
-        let role = |name| roster.access.users().get(name).map_or(Role::Admin, |user| user.role);
-        match (self, subject) {
-            (Need::Anyone, _) | (Need::Node | Need::Daemon, Subject::Node(_)) => Ok(()),
-            (_, Subject::Metad(_)) if self != Need::Node => Ok(()),
-            (Need::Admin, Subject::User(name)) if role(name) == Role::Admin => Ok(()),
-            (Need::Identify | Need::Provisioner, Subject::User(name)) if role(name) != Role::Nbd => Ok(()),
-            (Need::Identify | Need::Provisioner | Need::Admin, _) => {
-                Err(forbidden(subject, "administer the cluster"))
-            }
-            (Need::Node | Need::Daemon, _) => Err(forbidden(subject, "act as a node")),
-            (Need::Metad, _) => Err(forbidden(subject, "act as a metad")),
-        }
-    }
+/// Returns the rights of a certificate's holder. The caller must also check its standing.
+fn principal_of(subject: &Subject, roster: &Roster) -> Option<Principal> {
+    Some(match subject {
+        Subject::Node(_) => Principal::Node,
+        Subject::Metad(_) => Principal::Metad,
+        Subject::User(name) => Principal::Holder(roster.access.users().get(name)?.role.rights()),
+    })
 }
 
 /// Guards the services on the TCP port.
@@ -200,13 +207,12 @@ impl Gate {
     /// Returns a router that passes only permitted requests on to `routes`.
     pub fn guard(self, routes: axum::Router) -> axum::Router {
         axum::Router::new().fallback(move |request: Request| {
-            let (origin, routes) = (self.admit(&request), routes.clone());
-            async move {
-                match origin {
-                    Ok(origin) => serve(origin, &routes, request).await,
-                    Err(status) => status.into_http(),
-                }
-            }
+            let PeerInfo { peer, address } = request.extensions().get().cloned().unwrap_or_default();
+            let address = address.map(|address| address.to_canonical().to_string()).unwrap_or_default();
+            let mut origin = Origin { peer, ..Origin::new(&request, address) };
+            let admitted = self.authenticate(&request, &mut origin).and_then(|()| origin.authorize());
+            let routes = routes.clone();
+            async move { origin.serve(admitted, &routes, request).await }
         })
     }
 
@@ -214,38 +220,53 @@ impl Gate {
     pub fn is_member(&self, peer: &Peer) -> bool {
         let roster = self.driver.roster();
         match (roster.standing(&peer.subject, peer.key), &peer.subject) {
-            (Standing::Good, Subject::User(_)) => Need::Provisioner.check(&peer.subject, &roster).is_ok(),
+            (Standing::Good, user @ Subject::User(_)) => {
+                principal_of(user, &roster).is_some_and(|user| user.may("Metad"))
+            }
             (Standing::Good, _) => true,
             (Standing::Unknown, Subject::Metad(_)) => self.leadership.check().is_err(),
             _ => false,
         }
     }
 
-    fn admit(&self, request: &Request) -> Result<Origin, Status> {
-        let need = Need::of(request.uri().path());
-        if need == Need::Anyone {
-            return Ok(Origin::default());
-        }
-        let peer = request.extensions().get::<PeerInfo>().cloned().flatten().ok_or_else(anonymous)?;
+    /// Replaces the anonymous caller in `origin` by the holder of the certificate, or by the account for which another
+    /// metad has forwarded the request.
+    fn authenticate(&self, request: &Request, origin: &mut Origin) -> Result<(), Status> {
+        let (path, action) = (request.uri().path(), roles::grpc_action(request.uri().path()));
+        let Some(peer) = origin.peer.clone().filter(|_| !Principal::Anonymous.may(action)) else {
+            return Ok(());
+        };
         // In this order, the roster of a leader is at least as new as its leadership.
         let (is_leader, roster) = (self.leadership.check().is_ok(), self.driver.roster());
-        need.check(&peer.subject, &roster)?;
-        match (roster.standing(&peer.subject, peer.key), need, &peer.subject) {
-            (Standing::Good, ..) => {}
-            (Standing::Revoked, ..) => return Err(revoked(&peer.subject, &roster)),
-            (Standing::Unknown, ..) if is_leader => return Err(revoked(&peer.subject, &roster)),
-            // A follower or standby learns of a new metad only through Raft, possibly from that very metad.
-            (Standing::Unknown, Need::Metad | Need::Identify, Subject::Metad(_)) => {}
-            (Standing::Unknown, ..) => return Err(api::error::not_leader(self.upstream.presumed_leader())),
-        }
-        let account = request.headers().get(CALLER_HEADER).and_then(|value| value.to_str().ok());
-        let name = match (&peer.subject, account) {
-            (Subject::Metad(id), Some(account)) if matches!(need, Need::Admin | Need::Provisioner) => {
-                format!("{account:.80}@{}", roster.access.metads()[id].name)
-            }
-            (Subject::Node(id), _) if roster.nodes.contains_key(id) => format!("node/{}", roster.nodes[id].0),
-            (subject, _) => subject.to_string(),
+        origin.caller.entry.caller = match &peer.subject {
+            Subject::Node(id) if roster.nodes.contains_key(id) => format!("node/{}", roster.nodes[id].0),
+            subject => subject.to_string(),
         };
-        Ok(Origin { name: Some(name), peer: Some(peer), local: false })
+        if let Some(principal) = principal_of(&peer.subject, &roster) {
+            origin.caller.principal = principal;
+            // A daemon's kind is in its certificate, so this refusal does not depend on the roster.
+            if !matches!(peer.subject, Subject::User(_)) {
+                origin.authorize()?;
+            }
+        }
+        let account =
+            request.headers().get(CALLER_HEADER).map(|value| String::from_utf8_lossy(value.as_bytes()));
+        let is_between_metads = path == METAD_PATH || action.starts_with("RaftService/");
+        match (roster.standing(&peer.subject, peer.key), &peer.subject, account) {
+            // Only the leader can tell whether a token is valid.
+            (_, Subject::Metad(_), Some(account)) if account.starts_with(TOKEN_PREFIX) && !is_leader => {
+                Err(api::error::not_leader(self.upstream.presumed_leader()))
+            }
+            (Standing::Good, Subject::Metad(id), Some(account)) => {
+                origin.caller.entry.address = forwarded_address(request);
+                origin.act_for(&account, &roster.access.metads()[id].name, &roster)
+            }
+            (Standing::Good, ..) => Ok(()),
+            (Standing::Revoked, ..) => Err(revoked(&peer.subject, &roster)),
+            (Standing::Unknown, ..) if is_leader => Err(revoked(&peer.subject, &roster)),
+            // A follower or standby learns of a new metad only through Raft, possibly from that very metad.
+            (Standing::Unknown, Subject::Metad(_), None) if is_between_metads => Ok(()),
+            (Standing::Unknown, ..) => Err(api::error::not_leader(self.upstream.presumed_leader())),
+        }
     }
 }

@@ -11,7 +11,7 @@ use crate::rpc::{dry_run, internal};
 use api::v1::enrollment_service_server::EnrollmentService;
 use api::v1::{self, Certificates};
 use daemon::wall_ms;
-use meta::access::{AccessOp, Applicant, Enrolled, Role, RotationStep, User};
+use meta::access::{AccessOp, Applicant, Enrolled, RotationStep, User};
 use meta::{AdminRefusal, AdminRequest, AdminResponse};
 use pki::{Authority, Certificate, Secret, Subject, Token};
 use proto::{ClusterId, NodeId, ProcessNumber};
@@ -133,10 +133,7 @@ impl Issuer {
     pub async fn create_user(&self, request: v1::CreateUserRequest) -> Result<Certificates, Status> {
         let v1::CreateUserRequest { name, role, public_key, ttl_ms, replace, request_id } = request;
         meta::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
-        let role =
-            [Role::Admin, Role::Nbd, Role::Provisioner].into_iter().find(|known| known.to_string() == role);
-        let role =
-            role.ok_or_else(|| Status::invalid_argument("the role must be admin, nbd or provisioner"))?;
+        let role = role.parse::<roles::Rights>().map_err(Status::invalid_argument)?.into();
         let expires_ms = wall_ms() + ttl_ms.min(TTL_MAX_MS);
         let expires = SystemTime::UNIX_EPOCH + Duration::from_millis(expires_ms);
         let roster = self.roster().await?;
@@ -152,7 +149,7 @@ impl Issuer {
         let newest = roster.newest()?.certificate.key_id();
         let users = roster.access.users().iter().map(|(name, user)| v1::User {
             name: name.clone(),
-            role: user.role.to_string(),
+            role: user.role.rights().to_string(),
             expires_ms: user.expires_ms,
             outdated: user.issuer != newest,
         });

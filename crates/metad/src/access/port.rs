@@ -49,7 +49,9 @@ pub fn accept(listener: TcpListener, tls: Tls, gate: Gate) -> (Incoming, Incomin
                 if is_member {
                     stream.get_mut().0.end_probation();
                 }
-                let _ = if is_member { members } else { others }.send(Ok(Client { stream, peer })).await;
+                let address = stream.get_ref().0.tcp().peer_addr().ok().map(|address| address.ip());
+                let client = Client { stream, peer: PeerInfo { peer, address } };
+                let _ = if is_member { members } else { others }.send(Ok(client)).await;
             });
         }
     });

@@ -2,10 +2,12 @@
 //!
 //! - [`Observer`] is the leader's part. It receives the nodes' reports, and takes the samples.
 //! - [`examinations`] passes the orders of `blockctl doctor` to the nodes.
+//! - [`growth`] enlarges volumes that fill up.
 //! - [`settings`] manages the API tokens and the webhook.
 //! - [`web`] is the thread that every metad runs for the history, the webhook and the dashboard.
 
 pub mod examinations;
+pub mod growth;
 mod sample;
 pub mod settings;
 pub mod web;
@@ -15,6 +17,7 @@ use examinations::Examinations;
 use meta::MetaState;
 use monitor::Telemetry;
 use proto::{BranchId, DriveId, NodeId, VolumeId};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
@@ -72,6 +75,16 @@ impl Space {
     pub fn of_volume(&self, state: &MetaState, volume: VolumeId) -> Option<u64> {
         let branches = state.branches_of(volume).filter_map(|branch| self.of_branch(state, branch));
         branches.reduce(u64::saturating_add)
+    }
+
+    /// Estimates the bytes of one copy of each pool's volumes, unless a node that is up has not reported.
+    pub fn by_pool(&self, state: &MetaState) -> Option<BTreeMap<String, u64>> {
+        let mut pools: BTreeMap<String, u64> = BTreeMap::new();
+        for (branch, row) in state.branches() {
+            let sum = pools.entry(state.placement(row.volume).pool).or_default();
+            *sum = sum.saturating_add(self.of_branch(state, *branch).unwrap_or(0));
+        }
+        (self.0.len() >= state.nodes().values().filter(|node| node.down.is_none()).count()).then_some(pools)
     }
 
     /// Estimates the bytes of one copy of all data, unless a node that is up has not reported.

@@ -8,6 +8,7 @@ use crate::rpc::node::shutting_down;
 use api::v1::{ClusterSample, ClusterStatus};
 use daemon::wall_ms;
 use meta::event::EventKind;
+use meta::pools::PoolRequest;
 use meta::view::ClusterView;
 use meta::{AdminRequest, AdminResponse};
 use monitor::capacity::{self, Totals};
@@ -48,6 +49,9 @@ impl Observer {
             Instant::now(),
             wall_ms(),
         ));
+        if crate::access::gate::principal().project().is_some() {
+            checks.clear();
+        }
         let status = convert::status(view, members.show(), (checks, metads_survive));
         ClusterStatus { metads: members.issuer.enrolled(&roster), ..status }
     }
@@ -99,10 +103,17 @@ impl Observer {
         let (totals, last_event, snapshot_failed_ms) = read.await.map_err(shutting_down)?;
         let nodes: Vec<_> = nodes.into_iter().map(convert::node).collect();
         let drives: Vec<_> = drives.into_iter().map(convert::drive).collect();
+        let mut pools = Vec::new();
+        if let AdminResponse::Pools(views) = ask(members, AdminRequest::Pools(PoolRequest::List)).await?
+            && views.len() > 1
+        {
+            pools = crate::rpc::pools::describe(&members.driver, self.space(), views, &nodes, &drives).await?;
+        }
         let status = self.status(members, *view);
         let sample = ClusterSample {
             time_ms: wall_ms(),
-            capacity: Some(capacity::summarize(&nodes, &drives, totals)),
+            capacity: Some(capacity::limit_to_pools(capacity::summarize(&nodes, &drives, totals), &pools)),
+            pools,
             metads: status.metads.iter().map(|metad| members.issuer.sample_of(metad.clone())).collect(),
             status: Some(status),
             jobs: jobs.into_iter().map(convert::job).collect(),

@@ -8,14 +8,15 @@ use crate::rpc::{dry_run, internal};
 use api::v1;
 use daemon::wall_ms;
 use meta::access::AccessOp;
-use meta::access::web::{ApiToken, TokenRole, WebOp, WebhookUrl};
+use meta::access::web::{ApiToken, WebOp, WebhookUrl};
 use monitor::webhook;
 use proto::exit;
+use roles::{Rights, Role};
 use tonic::Status;
 
 fn convert((name, token): (&String, &ApiToken)) -> v1::ApiToken {
-    let ApiToken { role, created_ms, expires_ms, .. } = *token;
-    v1::ApiToken { name: name.clone(), role: role.to_string(), created_ms, expires_ms }
+    let ApiToken { ref rights, created_ms, expires_ms, .. } = *token;
+    v1::ApiToken { name: name.clone(), role: rights.to_string(), created_ms, expires_ms }
 }
 
 pub fn check_token(roster: &Roster, hash: &[u8]) -> v1::CheckApiTokenResponse {
@@ -27,10 +28,12 @@ pub async fn create_token(
     request: v1::CreateApiTokenRequest,
 ) -> Result<v1::ApiToken, Status> {
     let v1::CreateApiTokenRequest { name, role, hash, ttl_ms, replace, request_id } = request;
-    let role = [TokenRole::Admin, TokenRole::ReadOnly].into_iter().find(|known| known.to_string() == role);
-    let role = role.ok_or_else(|| Status::invalid_argument("the role must be admin or read-only"))?;
+    let is_for_tokens = |rights: &Rights| matches!(rights.role, Role::Admin | Role::Operator | Role::Viewer);
+    let rights = role.parse().ok().filter(is_for_tokens);
+    let rights =
+        rights.ok_or_else(|| Status::invalid_argument("the role must be admin, operator or viewer"))?;
     let hash = hash.try_into().map_err(|_| Status::invalid_argument("the hash must be 32 bytes long"))?;
-    let op = WebOp::TokenCreate { name: name.clone(), hash, role, ttl_ms, replace };
+    let op = WebOp::TokenCreate { name: name.clone(), hash, rights, ttl_ms, replace };
     members.issuer.apply(&request_id, AccessOp::Web(op)).await?;
     let created = members.driver.roster().web.tokens.get_key_value(&name).map(convert);
     created.ok_or_else(|| Status::not_found(format!("token {name} was revoked while it was being created")))

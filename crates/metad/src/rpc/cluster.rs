@@ -4,6 +4,7 @@
 //! response.
 
 use super::backup::{Backups, PartStream};
+use super::catalog;
 use super::convert::{self, request_id};
 use super::dry_run;
 use super::leadership::Leadership;
@@ -23,6 +24,7 @@ use daemon::wall_ms;
 use meta::access::AccessOp;
 use meta::access::web::WebOp;
 use meta::admin::ShrinkOptions;
+use meta::catalog::{CatalogRequest, Owner};
 use meta::provisioning::Action;
 use meta::view::StopImpactView;
 use meta::{AdminRefusal, AdminRequest, AdminResponse, Class, ClassChange};
@@ -73,7 +75,7 @@ fn non_empty(text: String) -> Option<String> {
     (!text.is_empty()).then_some(text)
 }
 
-fn unexpected(response: &AdminResponse) -> Status {
+pub fn unexpected(response: &AdminResponse) -> Status {
     Status::internal(format!("unexpected response from the metadata service: {response:?}"))
 }
 
@@ -101,7 +103,7 @@ impl ClusterRpc {
 
     /// Confirms leadership, which makes the request linearizable, and executes it. `id` is the request id and
     /// may be empty. A dry run ends here, with a status, if the request would change something.
-    async fn execute(&self, id: &[u8], request: AdminRequest) -> Result<AdminResponse, Status> {
+    pub(super) async fn execute(&self, id: &[u8], request: AdminRequest) -> Result<AdminResponse, Status> {
         let id = request_id(id)?;
         self.leadership.confirm().await?;
         match self
@@ -117,7 +119,7 @@ impl ClusterRpc {
     }
 
     /// Executes a request whose response has no content.
-    async fn perform(&self, id: &[u8], request: AdminRequest) -> RpcResult<Done> {
+    pub(super) async fn perform(&self, id: &[u8], request: AdminRequest) -> RpcResult<Done> {
         self.execute(id, request).await?;
         Ok(Response::new(Done {}))
     }
@@ -164,7 +166,7 @@ impl ClusterRpc {
         }
     }
 
-    async fn drain(&self, id: &[u8], request: AdminRequest) -> RpcResult<v1::DrainResponse> {
+    pub(super) async fn drain(&self, id: &[u8], request: AdminRequest) -> RpcResult<v1::DrainResponse> {
         Ok(Response::new(v1::DrainResponse { job: self.start_optional_job(id, request).await? }))
     }
 
@@ -251,7 +253,7 @@ impl ClusterService for ClusterRpc {
     async fn backup(&self, request: Request<v1::BackupRequest>) -> RpcResult<PartStream> {
         if !request.into_inner().allow_stale {
             self.leadership.confirm().await?;
-        } else if !gate::is_local() {
+        } else if gate::principal() != roles::Principal::Root {
             // An outdated state may still list a deleted user, and the backup contains the authority's key.
             return Err(gate::forbidden(
                 &gate::peer()?.subject,
@@ -466,6 +468,26 @@ impl ClusterService for ClusterRpc {
         self.start_job(&request.into_inner().request_id, AdminRequest::Balance).await
     }
 
+    async fn list_pools(&self, _: Request<v1::ListPoolsRequest>) -> RpcResult<v1::Pools> {
+        self.pools().await
+    }
+
+    async fn assign_drives(&self, request: Request<v1::AssignDrivesRequest>) -> RpcResult<v1::DrainResponse> {
+        self.assign(request.into_inner()).await
+    }
+
+    async fn delete_pool(&self, request: Request<v1::DeletePoolRequest>) -> RpcResult<Done> {
+        self.drop_pool(request.into_inner()).await
+    }
+
+    async fn set_drive_media(&self, request: Request<v1::SetDriveMediaRequest>) -> RpcResult<Done> {
+        self.set_media(request.into_inner()).await
+    }
+
+    async fn move_volume(&self, request: Request<v1::MoveVolumeRequest>) -> RpcResult<v1::DrainResponse> {
+        self.relocate(request.into_inner()).await
+    }
+
     async fn remove_drive(&self, request: Request<v1::RemoveDriveRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
         self.perform(&args.request_id, AdminRequest::DriveRemove { drive: DriveId(args.drive) }).await
@@ -477,6 +499,7 @@ impl ClusterService for ClusterRpc {
             size: args.size,
             chunk_shift: chunk_shift(args.chunk_bytes)?,
             class: class(&args)?,
+            config: catalog::config(args.config.as_ref())?,
             prefer: (args.near != 0).then_some(NodeId(args.near)),
             name: args.name,
         };
@@ -582,8 +605,45 @@ impl ClusterService for ClusterRpc {
 
     async fn set_volume(&self, request: Request<v1::SetVolumeRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        let op = AdminRequest::VolumeSet { change: class_change(&args)?, name: args.name };
+        let (change, config, name) =
+            (class_change(&args)?, catalog::config(args.config.as_ref())?, args.name);
+        let op = match config == Default::default() {
+            true => AdminRequest::VolumeSet { name, change },
+            false => AdminRequest::Catalog(CatalogRequest::Configure { name, change, config }),
+        };
         self.perform(&args.request_id, op).await
+    }
+
+    async fn get_properties(
+        &self,
+        request: Request<v1::GetPropertiesRequest>,
+    ) -> RpcResult<v1::VolumeProperties> {
+        let request = CatalogRequest::Properties { name: request.into_inner().name };
+        catalog::properties(self.execute(&[], AdminRequest::Catalog(request)).await?)
+    }
+
+    async fn set_project(&self, request: Request<v1::SetDefinitionRequest>) -> RpcResult<Done> {
+        self.perform(&request.get_ref().request_id, catalog::define(Owner::Project, request.get_ref())?).await
+    }
+
+    async fn delete_project(&self, request: Request<v1::DeleteDefinitionRequest>) -> RpcResult<Done> {
+        self.perform(&request.get_ref().request_id, catalog::delete(Owner::Project, request.get_ref())).await
+    }
+
+    async fn list_projects(&self, _: Request<v1::ListDefinitionsRequest>) -> RpcResult<v1::Definitions> {
+        catalog::definitions(self.execute(&[], catalog::list(Owner::Project)).await?)
+    }
+
+    async fn set_class(&self, request: Request<v1::SetDefinitionRequest>) -> RpcResult<Done> {
+        self.perform(&request.get_ref().request_id, catalog::define(Owner::Class, request.get_ref())?).await
+    }
+
+    async fn delete_class(&self, request: Request<v1::DeleteDefinitionRequest>) -> RpcResult<Done> {
+        self.perform(&request.get_ref().request_id, catalog::delete(Owner::Class, request.get_ref())).await
+    }
+
+    async fn list_classes(&self, _: Request<v1::ListDefinitionsRequest>) -> RpcResult<v1::Definitions> {
+        catalog::definitions(self.execute(&[], catalog::list(Owner::Class)).await?)
     }
 
     async fn migrate_volume(

@@ -143,6 +143,8 @@ pub fn drive(view: DriveView) -> v1::Drive {
         volumes: view.volumes,
         bad_blocks: view.bad_blocks,
         scrub_percent: view.scrub_percent.map(u32::from),
+        pool: view.pool.unwrap_or_default(),
+        media: view.media.map(|media| media.to_string()).unwrap_or_default(),
     }
 }
 
@@ -173,6 +175,8 @@ pub fn line(view: VolumeListEntry) -> v1::VolumeSummary {
         unhealthy_chunks: view.unhealthy_chunks,
         attached_node: view.attached.map_or(0, |n| n.0),
         published_to: view.published_to,
+        class: view.class.unwrap_or_default(),
+        labels: view.labels.into_iter().collect(),
         used: None,
         retired_name: view.retired_name.unwrap_or_default(),
     }
@@ -226,6 +230,7 @@ pub fn volume(view: VolumeView) -> v1::Volume {
         min_in_force: view.min_in_force.into(),
         copies_will_rise: view.class.awaits_nodes(),
         inherited_copies: view.inherited_copies.map(u32::from),
+        placement: super::pools::placement(view.placement),
         write_through: view.class.write_through,
         wait_when_degraded: view.class.wait_when_degraded,
         state: view.state,
@@ -250,6 +255,8 @@ pub fn volume(view: VolumeView) -> v1::Volume {
             .into_iter()
             .map(|(node, drive, chunks)| v1::DriveShare { node: node.0, drive: drive.0, chunks })
             .collect(),
+        class: view.class_name.unwrap_or_default(),
+        labels: view.labels.into_iter().collect(),
         snapshots: view.snapshots,
         parent: view.parent.unwrap_or_default(),
         policies: view.policies,

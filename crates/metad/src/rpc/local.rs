@@ -196,7 +196,8 @@ impl LocalService for LocalRpc {
         meta::validate::check_name(&name).map_err(|e| refused(&e))?;
         let guard = self.require_no_cluster(1002, exit::CONFLICT).await?;
         let op = Op::ClusterInit { cluster: ClusterId(random_id()?), name };
-        let command = Command { at_ms: wall_ms(), uptime_ms: 0, request: None, caller: gate::caller(), op };
+        let caller = gate::caller().map(|caller| caller.entry.caller);
+        let command = Command { at_ms: wall_ms(), uptime_ms: 0, request: None, caller, op };
         let mut state = MetaState::new();
         // Index 1 belongs to the entry with which openraft itself would initialize a group.
         state.apply(LogIndex(2), &command);

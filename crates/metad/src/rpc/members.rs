@@ -169,7 +169,7 @@ impl Members {
 
     /// Like [`Members::show`], with the large fields that only the `Metad` call returns.
     pub fn describe(&self, with_log: bool) -> MetadInfo {
-        let with_log = with_log && crate::access::gate::is_privileged(&self.driver.roster());
+        let with_log = with_log && crate::access::gate::principal().may(roles::table::READ_LOG);
         let log = with_log.then(daemon::logging::recent).unwrap_or_default();
         MetadInfo { log, authorities_pem: self.authorities_pem(), ..self.show() }
     }

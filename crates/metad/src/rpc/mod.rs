@@ -4,6 +4,7 @@
 //! membership and backups are handled here, because they lie outside the replicated state.
 
 pub mod backup;
+mod catalog;
 pub mod cluster;
 pub mod convert;
 pub mod dry_run;
@@ -12,6 +13,7 @@ pub mod local;
 pub mod members;
 pub mod node;
 mod policies;
+pub mod pools;
 pub mod provisioning;
 pub mod quorum;
 pub mod raft;

@@ -2,6 +2,7 @@
 
 use super::cluster::refused;
 use super::leadership::Leadership;
+use super::pools;
 use super::provisioning::NbdAddresses;
 use crate::access::gate;
 use crate::driver::{Driver, ShuttingDown};
@@ -100,6 +101,7 @@ fn register_response(
                 drive: id.0,
                 capacity: drive.capacity,
                 path: drive.path.clone(),
+                ..RegisterDrive::default()
             })
             .collect(),
     }
@@ -187,13 +189,7 @@ impl NodeService for NodeRpc {
             if self.driver.read(move |s| s.was_removed(id)).await.map_err(shutting_down)? {
                 continue;
             }
-            self.admin(AdminRequest::DriveAdd {
-                node,
-                drive: id,
-                capacity: drive.capacity,
-                path: drive.path.clone(),
-            })
-            .await?;
+            self.admin(pools::registration(node, drive)).await?;
         }
         let metad = self.leadership.member_addresses();
         let response = self.driver.read(move |state| register_response(state, node, cluster, metad));
@@ -251,7 +247,10 @@ impl NodeService for NodeRpc {
 
     async fn report(&self, request: Request<v1::NodeReport>) -> Result<Response<v1::ReportResponse>, Status> {
         self.leadership.check()?;
-        Ok(Response::new(self.observer.record(gate::node()?, request.into_inner())))
+        let node = gate::node()?;
+        let response = self.observer.record(node, request.into_inner());
+        let drives = self.driver.read(move |state| pools::drive_records(state, node)).await.map_err(shutting_down)?;
+        Ok(Response::new(v1::ReportResponse { drives, ..response }))
     }
 
     type ExaminationsStream = ReceiverStream<Result<v1::ExaminationOrder, Status>>;

@@ -62,6 +62,7 @@ pub fn clone(request: v1::CloneVolumeRequest) -> Result<AdminRequest, Status> {
     let class = if request.copies == 0 { None } else { Some(class(&settings)?) };
     Ok(AdminRequest::VolumeClone {
         id: implicit_snapshot_id(&request.request_id)?,
+        config: super::catalog::config(request.config.as_ref())?,
         source: request.source,
         snapshot: (!request.snapshot.is_empty()).then_some(request.snapshot),
         name: request.name,

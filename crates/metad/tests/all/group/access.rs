@@ -6,7 +6,6 @@ use api::v1::local_service_client::LocalServiceClient;
 use pki::{Authority, Identity, Subject};
 use proto::control::MetaRequest;
 use proto::{NodeId, ProcessNumber};
-use tonic::Code;
 
 async fn create_user(metad: &TestMetad, name: &str, role: &str) -> Tls {
     let key = Key::generate().unwrap();
@@ -77,8 +76,7 @@ async fn only_administrators_administer_and_a_node_acts_only_as_itself() {
     assert_eq!(code(cluster.backup(v1::BackupRequest { allow_stale: true }).await), 2101);
     assert_eq!(code(RaftServiceClient::new(admin.clone()).vote(v1::RaftRequest::default()).await), 2101);
     assert_eq!(code(NodeServiceClient::new(admin.clone()).watch(v1::WatchRequest::default()).await), 2101);
-    let init = LocalServiceClient::new(admin).init(v1::InitRequest::default()).await;
-    assert_eq!(init.unwrap_err().code(), Code::Unimplemented);
+    assert_eq!(code(LocalServiceClient::new(admin).init(v1::InitRequest::default()).await), 2101);
 
     let mut plain = ClusterServiceClient::connect(format!("http://{}", m1.address)).await.unwrap();
     assert!(api::error::detail(&plain.status(v1::StatusRequest {}).await.unwrap_err()).is_none());

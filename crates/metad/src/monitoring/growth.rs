@@ -1,0 +1,100 @@
+//! Grows the volumes that have the property `grow_up_to` when they fill up.
+//!
+//! The nodes' reports count a volume together with its snapshots, so they only select the candidates. An exact
+//! measurement of the volume's current contents decides.
+
+use crate::rpc::members::Members;
+use meta::{AdminRequest, AdminResponse, MetaState};
+use proto::limits::{VOLUME_SIZE_MAX, VOLUME_SIZE_STEP};
+use proto::{RequestId, VolumeId};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+const INTERVAL: Duration = Duration::from_secs(5);
+/// A volume grows once this percentage of it is in use.
+const FULL_PERCENT: u64 = 80;
+/// It then grows by a quarter, in whole mebibytes.
+const STEP_BYTES: u64 = 1 << 20;
+/// A volume that did not grow is measured again after this long, or earlier if it has gained a twentieth of its size.
+const REMEASURE_INTERVAL: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLLS_MAX: usize = 300;
+
+/// A volume that is below its ceiling. Amounts are in bytes.
+struct Candidate {
+    volume: VolumeId,
+    name: String,
+    size: u64,
+    /// The space that it occupies together with its snapshots.
+    used: u64,
+    next_size: u64,
+}
+
+fn is_full(bytes: u64, size: u64) -> bool {
+    bytes >= size / 100 * FULL_PERCENT
+}
+
+fn candidates(state: &MetaState, space: &super::Space) -> Vec<Candidate> {
+    let candidate = |(volume, row): (&VolumeId, &meta::Volume)| {
+        let ceiling =
+            state.growth_ceiling(*volume)?.min(VOLUME_SIZE_MAX) / VOLUME_SIZE_STEP * VOLUME_SIZE_STEP;
+        let (size, used) = (state.branches()[&row.branch].geometry.size, space.of_volume(state, *volume)?);
+        let next_size = (size + size / 4).next_multiple_of(STEP_BYTES).min(ceiling);
+        (next_size > size && is_full(used, size)).then(|| Candidate {
+            volume: *volume,
+            name: row.name.clone(),
+            size,
+            used,
+            next_size,
+        })
+    };
+    state.volumes().iter().filter_map(candidate).collect()
+}
+
+/// Returns the bytes that the volume's current contents occupy.
+async fn measure(members: &Members, name: &str) -> Option<u64> {
+    let request =
+        AdminRequest::VolumeSpace { name: name.into(), request: RequestId(daemon::random_u128().ok()?) };
+    for _ in 0..POLLS_MAX {
+        match members.driver.handle_admin_request(None, None, request.clone()).await.ok()?? {
+            Ok(AdminResponse::Space(space)) if space.finished => return Some(space.head.referenced),
+            Ok(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(_) => break,
+        }
+    }
+    None
+}
+
+/// Examines the volumes periodically while this metad leads. Returns when the driver has stopped.
+pub async fn run(members: Members) {
+    // The time, size and usage at each candidate's last measurement.
+    let mut measured: BTreeMap<VolumeId, (Instant, u64, u64)> = BTreeMap::new();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let (is_leader, space) = (members.leadership.check().is_ok(), members.observer.space());
+        let read =
+            members.driver.read(move |state| if is_leader { candidates(state, &space) } else { Vec::new() });
+        let Ok(candidates) = read.await else { return };
+        measured.retain(|_, (at, ..)| at.elapsed() < REMEASURE_INTERVAL);
+        for Candidate { volume, name, size, used, next_size } in candidates {
+            if measured
+                .get(&volume)
+                .is_some_and(|(_, then, before)| *then == size && used < before + size / 20)
+            {
+                continue;
+            }
+            measured.insert(volume, (Instant::now(), size, used));
+            if measure(&members, &name).await.is_some_and(|bytes| is_full(bytes, size)) {
+                let resize = AdminRequest::VolumeResize { name: name.clone(), size: next_size, shrink: None };
+                if let Ok(Some(Err(refusal))) = members.driver.handle_admin_request(None, None, resize).await
+                {
+                    tracing::warn!(
+                        volume = name,
+                        error = refusal.message(),
+                        "cannot grow a volume that is nearly full"
+                    );
+                }
+            }
+        }
+    }
+}

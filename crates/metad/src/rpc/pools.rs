@@ -1,0 +1,138 @@
+//! The calls for pools and for moving volumes. `pools.proto` documents them.
+
+use super::cluster::{ClusterRpc, refused};
+use super::convert;
+use super::node::shutting_down;
+use crate::driver::Driver;
+use crate::monitoring::Space;
+use api::v1;
+use meta::pools::{PlacementView, PoolOp, PoolRefusal, PoolRequest, PoolView, Registration};
+use meta::{AdminRequest, AdminResponse, MetaState};
+use monitor::capacity::{self, Totals};
+use proto::compat::FeatureLevel;
+use proto::{DriveId, NodeId};
+use std::str::FromStr;
+use tonic::{Response, Status};
+
+/// Parses a protobuf string that is empty if unset.
+fn parse<T: FromStr<Err = PoolRefusal>>(word: &str) -> Result<Option<T>, Status> {
+    let parsed = (!word.is_empty()).then(|| word.parse()).transpose();
+    parsed.map_err(|refusal: PoolRefusal| refused(&refusal.into()))
+}
+
+fn non_empty(text: String) -> Option<String> {
+    (!text.is_empty()).then_some(text)
+}
+
+fn change(op: PoolOp) -> AdminRequest {
+    AdminRequest::Pools(PoolRequest::Change(op))
+}
+
+impl ClusterRpc {
+    pub(super) async fn pools(&self) -> Result<Response<v1::Pools>, Status> {
+        let (AdminResponse::Pools(views), AdminResponse::Nodes(nodes), AdminResponse::Drives(drives)) = (
+            self.execute(&[], AdminRequest::Pools(PoolRequest::List)).await?,
+            self.execute(&[], AdminRequest::NodeList).await?,
+            self.execute(&[], AdminRequest::DriveList).await?,
+        ) else {
+            return Err(super::internal("unexpected response from the metadata service"));
+        };
+        let nodes: Vec<_> = nodes.into_iter().map(convert::node).collect();
+        let drives: Vec<_> = drives.into_iter().map(convert::drive).collect();
+        let pools = describe(&self.driver, self.members.observer.space(), views, &nodes, &drives).await?;
+        Ok(Response::new(v1::Pools { pools }))
+    }
+
+    pub(super) async fn assign(&self, args: v1::AssignDrivesRequest) -> Result<Response<v1::DrainResponse>, Status> {
+        let v1::AssignDrivesRequest { pool, drives, create, from, keep_data, request_id } = args;
+        let (from, drives) = (non_empty(from), drives.into_iter().map(DriveId).collect());
+        self.drain(&request_id, change(PoolOp::Assign { pool, create, from, drives, keep_data })).await
+    }
+
+    pub(super) async fn drop_pool(&self, args: v1::DeletePoolRequest) -> Result<Response<v1::Done>, Status> {
+        self.perform(&args.request_id, change(PoolOp::Delete { pool: args.name })).await
+    }
+
+    pub(super) async fn set_media(&self, args: v1::SetDriveMediaRequest) -> Result<Response<v1::Done>, Status> {
+        let op = PoolOp::SetMedia { drive: DriveId(args.drive), media: parse(&args.media)? };
+        self.perform(&args.request_id, change(op)).await
+    }
+
+    pub(super) async fn relocate(&self, args: v1::MoveVolumeRequest) -> Result<Response<v1::DrainResponse>, Status> {
+        if args.all_zones && !args.zones.is_empty() {
+            return Err(Status::invalid_argument("give either zones or all_zones"));
+        }
+        let (space, name) = (self.members.observer.space(), args.name.clone());
+        let used = self.driver.read(move |state| space.of_volume(state, state.volume_named(&name)?.0));
+        let request = PoolRequest::Move {
+            name: args.name,
+            pool: non_empty(args.pool),
+            domain: parse(&args.failure_domain)?,
+            zones: (args.all_zones || !args.zones.is_empty()).then(|| args.zones.into_iter().collect()),
+            used: used.await.map_err(shutting_down)?,
+        };
+        self.drain(&args.request_id, AdminRequest::Pools(request)).await
+    }
+}
+
+/// Adds the capacity to each pool. `nodes` and `drives` are those of the whole cluster.
+pub async fn describe(
+    driver: &Driver,
+    space: Space,
+    views: Vec<PoolView>,
+    nodes: &[v1::Node],
+    drives: &[v1::Drive],
+) -> Result<Vec<v1::Pool>, Status> {
+    let read = driver.read(move |state| (space.by_pool(state), state.settings().full_percent));
+    let (stored, full_percent) = read.await.map_err(shutting_down)?;
+    let describe = |view: PoolView| {
+        let own = Vec::from_iter(drives.iter().filter(|drive| view.drives.contains(&DriveId(drive.id))).cloned());
+        let stored = stored.as_ref().map(|stored| stored.get(&view.name).copied().unwrap_or(0));
+        let totals = Totals { stored, provisioned: view.provisioned, full_percent, growth_per_day: None };
+        v1::Pool {
+            capacity: Some(capacity::summarize(nodes, &own, totals)),
+            drives: view.drives.iter().map(|drive| drive.0).collect(),
+            media: view.media.iter().map(ToString::to_string).collect(),
+            volumes: view.volumes,
+            name: view.name,
+        }
+    };
+    Ok(views.into_iter().map(describe).collect())
+}
+
+/// Converts a volume's placement, unless there is nothing to say about it.
+pub fn placement(view: PlacementView) -> Option<v1::Placement> {
+    (view != PlacementView::default()).then(|| v1::Placement {
+        pool: view.placement.pool,
+        failure_domain: view.placement.domain.to_string(),
+        zones: view.placement.zones.into_iter().collect(),
+        misplaced_replicas: view.misplaced,
+        job: view.job.map(|job| job.0),
+        inherited_pools: view.inherited_pools.into_iter().collect(),
+    })
+}
+
+/// Returns the request that registers a drive. A media type or a pool name that is not valid must not keep the node
+/// out of the cluster, and is ignored.
+pub fn registration(node: NodeId, drive: &v1::RegisterDrive) -> AdminRequest {
+    change(PoolOp::Register(Registration {
+        node,
+        drive: DriveId(drive.drive),
+        capacity: drive.capacity,
+        path: drive.path.clone(),
+        pool: meta::validate::check_name(&drive.pool).is_ok().then(|| drive.pool.clone()),
+        media: drive.media.parse().ok(),
+    }))
+}
+
+/// Lists what the cluster has recorded about the node's drives, if it can record pools.
+pub fn drive_records(state: &MetaState, node: NodeId) -> Vec<v1::DriveRecord> {
+    let has_records = state.level() >= FeatureLevel::PROVISIONING;
+    let own = state.drives().iter().filter(|(_, row)| has_records && row.node == node);
+    let record = |(drive, _): (&DriveId, _)| v1::DriveRecord {
+        drive: drive.0,
+        pool: state.pool_of(*drive).into(),
+        has_media: state.media_of(*drive).is_some(),
+    };
+    own.map(record).collect()
+}
