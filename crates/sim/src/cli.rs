@@ -67,6 +67,9 @@ pub struct Cli {
     /// Use drives that are small enough to fill in every scenario
     #[arg(long, group = "focus")]
     full: bool,
+    /// Move volumes between two pools in every scenario that neither fills nor loses drives
+    #[arg(long, group = "focus")]
+    pools: bool,
     /// Print every step
     #[arg(long)]
     steps: bool,
@@ -108,6 +111,7 @@ impl Cli {
             (self.clones, Focus::Clones),
             (self.restores, Focus::Restores),
             (self.full, Focus::Full),
+            (self.pools, Focus::Pools),
         ];
         flags.into_iter().find_map(|(set, focus)| set.then_some(focus)).unwrap_or_default()
     }

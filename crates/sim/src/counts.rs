@@ -96,6 +96,7 @@ counted! {
         Flatten = "FLATTEN",
         Clones = "LIN, initial contents of clones",
         Repair = "REPAIR",
+        Placed = "PLACED",
     }
 }
 
@@ -137,6 +138,7 @@ counted! {
         Detached = "clones detached from their parent",
         Migrate = "live migrations started",
         Migrated = "live migrations completed",
+        Move = "moves between pools requested",
     }
 }
 

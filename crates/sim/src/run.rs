@@ -70,7 +70,11 @@ pub fn catch_assertions() {
 /// Runs one seed. A panic in the simulated code is reported as a failure of the property `ASSERT`.
 #[must_use]
 pub fn run(seed: u64, options: Options) -> Outcome {
-    let scenario = Scenario::draw(seed, options.nodes, options.focus);
+    let mut scenario = Scenario::draw(seed, options.nodes, options.focus);
+    // No seeded bug concerns pools, and the recorded seeds were found without them.
+    if options.bugs == Bugs::default() || options.focus == Focus::Pools {
+        scenario.add_pools(options.focus);
+    }
     if options.steps {
         println!("{scenario:#?}");
     }

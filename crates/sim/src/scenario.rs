@@ -70,6 +70,15 @@ pub struct Scenario {
     pub scrub: Span,
     /// When drives discard freed extents, if they do.
     pub discard: Option<DiscardPolicy>,
+    /// Set if the cluster has two pools, between which the operator moves volumes.
+    pub pools: Option<Pools>,
+}
+
+/// The parameters of a scenario with pools.
+#[derive(Clone, Copy, Debug)]
+pub struct Pools {
+    /// The nodes are in three zones, and moves also change the failure domain.
+    pub zones: bool,
 }
 
 /// The numbers of copies, and whether all of them can be created at first.
@@ -181,6 +190,8 @@ pub enum Focus {
     Restores,
     /// The drives are small. There are no clones.
     Full,
+    /// There are two pools, unless the drives are small or can be lost.
+    Pools,
 }
 
 impl Focus {
@@ -196,7 +207,7 @@ impl Focus {
         };
         let snapshots = if clones > 0 { snapshots.max(12) } else { snapshots };
         match self {
-            Focus::Any | Focus::Restores | Focus::Full => (snapshots, clones),
+            Focus::Any | Focus::Restores | Focus::Full | Focus::Pools => (snapshots, clones),
             Focus::Snapshots | Focus::Clones => (snapshots.max(4), clones),
         }
     }
@@ -215,6 +226,17 @@ impl Scenario {
             scenario.redundancy.outage_before_creation = None;
         }
         scenario
+    }
+
+    /// Adds pools to some scenarios. Small drives have no space for a move, and the replacement of a lost drive would
+    /// be in the default pool.
+    pub fn add_pools(&mut self, focus: Focus) {
+        let mut rng = Rng::new(self.seed ^ 0x9001);
+        if (rng.permille(250) || focus == Focus::Pools) && !self.small_drives && !self.drive_loss {
+            // Three zones cannot hold the four copies that the operator may choose.
+            self.pools = Some(Pools { zones: rng.permille(700) && self.redundancy.changes == 0 });
+            self.drives.fill(2);
+        }
     }
 
     #[expect(clippy::too_many_lines, reason = "one line per parameter, in the order of the draws")]
@@ -282,6 +304,7 @@ impl Scenario {
             late_drives: Span::millis(rng.pick(&[0, 0, 20, 400, 6000])),
             scrub: Span::secs(feature_rng.pick(&[4, 10, 20])),
             discard: draw_discard(seed),
+            pools: None,
             operator: OperatorMix {
                 snapshots,
                 groups,

@@ -472,6 +472,7 @@ impl World {
         match &command.op {
             _ if outcome.changes.is_empty() => {}
             Op::VolumeResize { .. } => self.counts.operator(Operator::Grown),
+            Op::MoveFinished { job } if outcome.response == Response::Internal(true) => self.check_placed(*job),
             Op::VolumeSet { .. } if outcome.changes.iter().any(|c| c.table == meta::Table::Branches) => {
                 self.counts.operator(Operator::CopiesChanged);
             }

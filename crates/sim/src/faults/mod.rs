@@ -68,6 +68,8 @@ pub enum FaultStep {
     },
     /// The operator changes the number of copies of a volume.
     ChangeCopies,
+    /// The operator moves a volume or a drive to another pool.
+    Pools,
     /// The operator discards obsolete replicas that a restored metad has found.
     DiscardLeftovers,
     /// A failing drive is repaired, which requires a restart of the process.
@@ -526,6 +528,7 @@ impl World {
             FaultStep::MetadFast => self.end_metad_slowdown(),
             FaultStep::DiscardLeftovers => self.discard_leftovers(),
             FaultStep::ChangeCopies => self.change_copies(),
+            FaultStep::Pools => self.pool_step(),
             FaultStep::Grow { volume } => self.grow_to_region(volume),
             FaultStep::Undrain { drive } if self.metad.has_leader() => {
                 self.admin(meta::AdminRequest::DriveRetire { drive, retire: false });

@@ -16,6 +16,7 @@ mod live;
 mod load;
 mod min;
 mod one;
+mod placed;
 mod same;
 mod space;
 mod views;

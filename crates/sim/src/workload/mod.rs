@@ -1,7 +1,7 @@
 //! The simulated users of the cluster.
 //!
 //! `guest` generates requests within the region that `layout` defines, and `driver` submits them and keeps the
-//! guests attached. `migration` moves guests between nodes. `operator` and `offline` issue admin requests,
+//! guests attached. `migration` moves guests between nodes. `operator`, `offline` and `pools` issue admin requests,
 //! `lineage` follows the resulting clones and rollbacks, and `readers` reads snapshots.
 
 pub mod driver;
@@ -11,4 +11,5 @@ mod lineage;
 mod migration;
 mod offline;
 pub mod operator;
+mod pools;
 pub mod readers;

@@ -269,6 +269,7 @@ impl World {
             class: None,
             prefer: None,
             id,
+            config: Default::default(),
         };
         self.submit_admin(request);
     }

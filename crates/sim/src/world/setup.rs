@@ -20,10 +20,13 @@ impl World {
             let name = format!("n{}", i + 1);
             let address = format!("{name}:1");
             let identity = i as u128 + 1;
-            self.metad.apply_directly(Op::NodeAdd { name, zone: String::new(), address, identity });
+            let has_zones = self.scenario.pools.is_some_and(|pools| pools.zones);
+            let zone = if has_zones { format!("z{}", i % 3) } else { String::new() };
+            self.metad.apply_directly(Op::NodeAdd { name, zone, address, identity });
             self.create_drives(i);
             self.schedule(Span::millis(1), Scheduled::Start { host: i });
         }
+        self.create_pools();
         if let Some(d) = self.scenario.down_out {
             self.metad
                 .apply_directly(Op::SettingSet { setting: meta::settings::Setting::DownOut(d.as_millis()) });
@@ -96,6 +99,7 @@ impl World {
                     chunk_shift: Some(proto::limits::CHUNK_SHIFT_MIN),
                     class: Class::of_copies(self.scenario.redundancy.copies[v]),
                     prefer: None,
+                    config: Default::default(),
                 };
                 self.admin(request);
             }
@@ -120,6 +124,9 @@ impl World {
             }
             if self.scenario.has_views() {
                 self.schedule(after_surge(Span::millis(20)), Scheduled::Operator);
+            }
+            if self.scenario.pools.is_some() {
+                self.schedule_step(after_surge(Span::secs(1)), FaultStep::Pools);
             }
             for _ in 0..self.scenario.redundancy.changes {
                 let after = Span(self.rng.below(self.scenario.duration.0));

@@ -1,0 +1,43 @@
+//! PLACED: when a volume's move finishes, every replica of all its branches is in its pool, and in a zone of its own if
+//! the placement says so. After the faults, every move finishes.
+
+use crate::counts::Property;
+use crate::world::World;
+use meta::pools::FailureDomain;
+use meta::{JobKind, JobState};
+use proto::{JobId, VolumeId};
+use std::collections::BTreeSet;
+
+impl World {
+    /// Checks the volume of a job that has just been reported as finished.
+    pub fn check_placed(&mut self, job: JobId) {
+        let done = self.metad.state.jobs().get(&job).filter(|job| job.state == JobState::Done);
+        if let Some(JobKind::MoveVolume { volume }) = done.map(|job| job.kind) {
+            self.counts.checked(Property::Placed, 1);
+            if let Some(violation) = self.misplaced_chunk(volume) {
+                self.fail("PLACED", format!("{job} has finished, but {violation}"));
+            }
+        }
+    }
+
+    /// Describes a move that has not finished, or a volume that still needs one.
+    pub fn pending_move(&self) -> Option<String> {
+        self.scenario.pools?;
+        let running = self.running_relocation().map(|job| format!("{:?} is running", self.metad.state.jobs()[&job]));
+        running.or_else(|| self.metad.state.volumes().keys().find_map(|volume| self.misplaced_chunk(*volume)))
+    }
+
+    fn misplaced_chunk(&self, volume: VolumeId) -> Option<String> {
+        let state = &self.metad.state;
+        let placement = state.placement(volume);
+        state.branches_of(volume).find_map(|branch| {
+            let (chunk, config) = self.metad.configurations(branch).into_iter().find(|(_, config)| {
+                let locations = || config.members.iter().map(|member| member.location);
+                let zones = BTreeSet::from_iter(locations().map(|location| &state.nodes()[&location.node].zone));
+                locations().any(|location| state.pool_of(location.drive) != placement.pool)
+                    || (placement.domain == FailureDomain::Zone && zones.len() < config.members.len())
+            })?;
+            Some(format!("{branch} {chunk} is not in {placement}: {config:?}"))
+        })
+    }
+}
