@@ -67,6 +67,9 @@ pub struct Config {
     pub drive_timeout_secs: u32,
     /// The rate at which each drive discards freed space, in MiB per second. 0 disables discards.
     pub discard_mib_per_sec: u32,
+    /// The KiB of writes that a streaming volume may have in flight while other volumes send small requests. 0
+    /// disables fair sharing.
+    pub fair_share_window_kib: u32,
     /// Log filter, such as `info` or `info,node=debug`.
     pub log: String,
     /// Output format of the log.
@@ -96,6 +99,7 @@ impl Default for Config {
             // Twice the kernel's own timeout, so that a controller reset can succeed first.
             drive_timeout_secs: 60,
             discard_mib_per_sec: 256,
+            fair_share_window_kib: 256,
             log: "info".into(),
             log_format: LogFormat::Logfmt,
         }

@@ -62,7 +62,11 @@ fn run() -> anyhow::Result<ExitCode> {
     if let Err(error) = daemon::priority::become_io_flusher() {
         tracing::info!(%error, "without CAP_SYS_RESOURCE, kernel devices can hang when this host is short of memory");
     }
-    let outcome = startup::run(&config, arguments.config, log, |params| node::Node::new(params, sys::now()))?;
+    let outcome = startup::run(&config, arguments.config, log, |params| {
+        let mut node = node::Node::new(params, sys::now());
+        node.set_fair_share_window((config.fair_share_window_kib as usize) << 10);
+        node
+    })?;
     tracing::info!(clean = (outcome == StopOutcome::Clean), "blockd stopped");
     Ok(if outcome == StopOutcome::Clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -51,6 +51,8 @@ pub enum StateError {
 const DRIVES: &str = "drives";
 /// File that lists the configured paths at which a drive of this node has been found, one per line.
 const RESOLVED_PATHS: &str = "resolved-paths";
+/// File that lists the drives outside the default pool. Each line has a drive's id, a space and its pool.
+const POOLS: &str = "pools";
 /// File that lists the last known addresses of the metads, one per line.
 const METADS: &str = "metads";
 /// File that lists the drives that have failed and have not been mounted since, one id per line.
@@ -316,6 +318,30 @@ impl StateDir {
     pub fn remove_drive(&self, drive: DriveId) -> Result<(), StateError> {
         let prefix = format!("{drive} ");
         self.update_list(DRIVES, |all| all.retain(|line| !line.starts_with(&prefix)))
+    }
+
+    /// Returns the last known pool of a drive. It is empty for the default pool.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn pool(&self, drive: DriveId) -> Result<String, StateError> {
+        let prefix = format!("{drive} ");
+        Ok(self.list(POOLS)?.iter().find_map(|line| line.strip_prefix(&prefix)).unwrap_or_default().into())
+    }
+
+    /// Records the pool of a drive. It is empty for the default pool.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn set_pool(&self, drive: DriveId, pool: &str) -> Result<(), StateError> {
+        if self.pool(drive)? == pool {
+            return Ok(());
+        }
+        let prefix = format!("{drive} ");
+        self.update_list(POOLS, |all| {
+            all.retain(|line| !line.starts_with(&prefix));
+            all.extend((!pool.is_empty()).then(|| format!("{prefix}{pool}")));
+        })
     }
 
     /// Returns the configured paths at which a drive of this node has been found.

@@ -94,7 +94,7 @@ pub fn at(path: &Path) -> io::Result<Device> {
     Ok(examine_all(vec![device]).remove(0))
 }
 
-fn numbers(device: u64) -> String {
+pub(crate) fn numbers(device: u64) -> String {
     format!("{}:{}", major(device), minor(device))
 }
 
@@ -103,7 +103,7 @@ fn printable(bytes: &[u8]) -> Option<String> {
     Some(text.trim().to_owned()).filter(|text| !text.is_empty())
 }
 
-fn attribute(dir: &Path, name: &str) -> Option<String> {
+pub(crate) fn attribute(dir: &Path, name: &str) -> Option<String> {
     printable(&std::fs::read(dir.join(name)).ok()?)
 }
 

@@ -2,12 +2,14 @@
 //!
 //! - [`signature`] recognizes the data that a device already holds. blockd checks it before it formats a drive.
 //! - [`inventory`] lists the devices, and gives the reason why a device cannot become a drive.
+//! - [`media`] tells NVMe, other SSDs and hard disks apart.
 //! - [`measure`] times reads, writes and flushes, and leaves the device's contents as they were.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
 pub mod inventory;
 pub mod measure;
+pub mod media;
 pub mod signature;
 
 use rustix::fs::OFlags;

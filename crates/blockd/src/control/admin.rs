@@ -164,6 +164,9 @@ impl BlockdAdmin for Admin {
         if !path.is_absolute() {
             return Err(RpcStatus::invalid_argument("the drive path must be absolute"));
         }
+        if !super::pools::is_valid(&request.pool) {
+            return Err(RpcStatus::invalid_argument("the name of the pool is not valid"));
+        }
         let options = request.format.then(|| format::FormatOptions {
             tool: format::Tool::Blockctl,
             cluster: self.member.cluster,
@@ -178,10 +181,10 @@ impl BlockdAdmin for Admin {
             checked.await.map_err(|e| RpcStatus::internal(e.to_string()))?.map_err(|e| refusal(&e))?;
             return Err(api::dry_run::passed());
         }
-        let (member, force) = (self.member.clone(), request.force);
+        let (member, force, pool) = (self.member.clone(), request.force, request.pool);
         let added = tokio::task::spawn_blocking(move || {
             member.mounts.claims().wait_until_released(&path);
-            mount::add(&member, &path, options.as_ref(), &force).map_err(|e| refusal(&e))
+            mount::add(&member, &path, options.as_ref(), &force, &pool).map_err(|e| refusal(&e))
         });
         let (drive, capacity) = added.await.map_err(|e| RpcStatus::internal(e.to_string()))??;
         if !self.member.is_accepted(drive).await {

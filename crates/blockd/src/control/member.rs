@@ -127,6 +127,11 @@ impl Member {
         self.registration_needed.notify_one();
     }
 
+    /// Returns the entry with which a drive is registered.
+    pub(super) fn registered_drive(&self, drive: u64) -> Option<RegisterDrive> {
+        locked(&self.drives).0.get(&drive).cloned()
+    }
+
     fn is_registered(&self) -> bool {
         *self.registered.borrow() == Some(locked(&self.drives).1)
     }

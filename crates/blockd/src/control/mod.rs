@@ -13,6 +13,7 @@ pub mod member;
 pub mod metad_client;
 mod metrics;
 pub mod mount;
+pub mod pools;
 mod refusal;
 pub mod search;
 pub mod sockets;

@@ -6,11 +6,11 @@
 
 use super::ToShard;
 use super::member::Member;
+use super::pools;
 use crate::device::claims::{Claim, Claims};
 use crate::device::{self, Access, DeviceError};
 use crate::state_dir::StateError;
 use crate::tools::format::{self, FormatError, SuperblockError, remedy};
-use api::v1::RegisterDrive;
 use proto::limits::BLOCK;
 use proto::{DriveId, MountId};
 use std::collections::BTreeMap;
@@ -163,7 +163,7 @@ pub fn check(
 /// Mounts a drive on an operator's request, and returns its id and its size in bytes.
 ///
 /// If `options` is given, the drive is formatted first and `force` is logged as the reason. Blocks for up to
-/// a minute.
+/// a minute. A drive that is new to the cluster joins `pool`, unless that is empty.
 ///
 /// # Errors
 /// Fails if the drive cannot be claimed, formatted or mounted. After [`MountError::Slow`] the mount
@@ -173,6 +173,7 @@ pub fn add(
     path: &Path,
     options: Option<&format::FormatOptions>,
     force: &str,
+    pool: &str,
 ) -> Result<(DriveId, u64), MountError> {
     let claim = match (member.mounts.claims.claim(path), options) {
         // `format` has the better error for a missing path, which explains how to create a file.
@@ -188,12 +189,12 @@ pub fn add(
         }
         (claim, None) => claim?,
     };
-    mount(member, path, claim, None, Some(ADD_TIMEOUT))
+    mount(member, path, claim, None, Some(ADD_TIMEOUT), pool)
 }
 
 /// Mounts the drive that a scan found at `path`, and waits for the result.
 pub(super) fn mount_found(member: &Member, path: &Path, drive: DriveId) -> Result<(), MountError> {
-    mount(member, path, member.mounts.claims.claim(path)?, Some(drive), None).map(drop)
+    mount(member, path, member.mounts.claims.claim(path)?, Some(drive), None, "").map(drop)
 }
 
 /// Records the drive and its path in the state directory. Returns whether the drive may have lost unflushed
@@ -222,6 +223,7 @@ fn mount(
     claim: Claim,
     expected: Option<DriveId>,
     timeout: Option<Duration>,
+    pool: &str,
 ) -> Result<(DriveId, u64), MountError> {
     let failed = |source| MountError::Io { path: path.into(), source };
     let mut drive = device::open(path, Access::ReadWrite, device::LOCK_WAIT)?;
@@ -236,9 +238,13 @@ fn mount(
     }
     drive.claim = Some(claim);
     drive.id = superblock.drive;
+    if !pool.is_empty() {
+        // This precedes the drive's own record, so that no restart registers the drive without its pool.
+        member.state.set_pool(superblock.drive, pool)?;
+    }
     drive.failed = remember(member, path, &superblock)?;
     let capacity = drive.size;
-    member.add_drive(RegisterDrive { drive: superblock.drive.0, capacity, path: path.display().to_string() });
+    member.add_drive(pools::registration(&member.state, superblock.drive, capacity, path)?);
     let mount_id = MountId(daemon::random_u64().map_err(failed)?);
     let (result_tx, result_rx) = mpsc::channel();
     let on_mounted = Box::new(move |result| drop(result_tx.send(result)));

@@ -261,7 +261,7 @@ fn node_joins_serves_reports_status_and_stops_cleanly() {
         // The TCP port must not serve the admin API.
         let mut tcp_client = BlockdAdminClient::connect(format!("http://{admin}")).await.unwrap();
         let path = dir.path().join("drive").display().to_string();
-        let add = AddDriveRequest { path, format: true, force: "mine now".into() };
+        let add = AddDriveRequest { path, format: true, force: "mine now".into(), pool: String::new() };
         for refused in [
             tcp_client.shutdown(ShutdownRequest { reason: "by the port".into() }).await.map(|_| ()),
             tcp_client.add_drive(add).await.map(|_| ()),

@@ -61,7 +61,7 @@ impl TestShard {
         path
     }
     fn add(&self, path: &Path) -> Result<u64, String> {
-        add(&self.member, path, None, "").map(|(_, size)| size).map_err(|e| e.to_string())
+        add(&self.member, path, None, "", "").map(|(_, size)| size).map_err(|e| e.to_string())
     }
     fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
@@ -115,7 +115,7 @@ fn adding_a_mounted_drive_fails_immediately() {
         let refused = shard.add(name).unwrap_err();
         assert!(refused.contains("already in use by this blockd as "), "{refused}");
         let forced =
-            add(&shard.member, name, Some(&FormatOptions { force: true, ..format_options() }), "why not")
+            add(&shard.member, name, Some(&FormatOptions { force: true, ..format_options() }), "why not", "")
                 .unwrap_err()
                 .to_string();
         assert!(

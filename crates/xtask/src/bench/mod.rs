@@ -10,6 +10,7 @@ mod io;
 mod latency;
 mod operations;
 mod proxmox;
+mod qos;
 mod rebuild;
 mod report;
 mod snapshots;
@@ -43,6 +44,15 @@ pub enum Benchmark {
         /// Run a single short round, and do not fail if the target is missed
         #[arg(long)]
         quick: bool,
+    },
+    /// Accuracy of the limits on IOPS and throughput, and small writes beside a stream (5 minutes)
+    Qos {
+        /// Number of comparisons with and without fair sharing
+        #[arg(long, default_value_t = 5)]
+        rounds: usize,
+        /// Duration of each fio job, in seconds
+        #[arg(long, default_value_t = 5)]
+        secs: u64,
     },
     /// Latency of snapshots, clones and rollbacks of a large volume, and the stall that its guest sees
     Operations {
@@ -88,6 +98,7 @@ impl Benchmark {
             Benchmark::Snapshots(mode) => snapshots::run(mode),
             Benchmark::Tls { quick } => tls::run(quick),
             Benchmark::VhostUser { quick } => vhost_user::run(quick),
+            Benchmark::Qos { rounds, secs } => qos::run(rounds, secs),
             Benchmark::Operations { gib } => operations::run(gib),
             Benchmark::Control => latency::control(),
             Benchmark::Proxmox => proxmox::run(),
