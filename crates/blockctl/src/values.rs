@@ -3,8 +3,10 @@
 //! Sizes, durations and dates use the grammar of [`proto::text`]. clap prefixes each error with the name of
 //! the argument and the rejected value.
 
+use crate::error::{CliError, exit};
 use api::v1;
 use proto::text::{parse_date, parse_duration};
+use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -28,6 +30,23 @@ pub fn millis(duration: Duration) -> u64 {
 pub fn key_value(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     Ok((key.trim().to_owned(), value.trim().to_owned()))
+}
+
+/// Collects the pairs of [`key_value`] as properties, in whose keys `-` stands for `_`. Each key may occur once.
+pub fn unique_keys(pairs: &[(String, String)]) -> Result<HashMap<String, String>, CliError> {
+    let mut properties = HashMap::new();
+    for (key, value) in pairs {
+        if properties.insert(key.replace('-', "_"), value.clone()).is_some() {
+            let message = format!("{key}={value} repeats an earlier key");
+            return Err(CliError::new(1920, exit::USAGE, message).fix("give each key once"));
+        }
+    }
+    Ok(properties)
+}
+
+/// Formats pairs as `KEY=VALUE` words.
+pub fn describe_pairs(pairs: &[(String, String)]) -> String {
+    Vec::from_iter(pairs.iter().map(|(key, value)| format!("{key}={value}"))).join(" ")
 }
 
 /// Parses `HOST:PORT`.

@@ -554,9 +554,9 @@ pub const ERRORS: &[Entry] = entries! {
     /// `blockctl user create`. See `docs/guides/security.md`.
     E2100 "Client certificate required"
 
-    /// Only users with the role `admin` and metads can administer the cluster. A node can act only as itself,
-    /// and a user with the role `nbd` can only open volumes.
-    E2101 "Certificate does not permit the request"
+    /// The role of the user or token does not include the request, or the request names an object outside its
+    /// project. `docs/guides/roles.md` lists what each role may do. A node can act only as itself.
+    E2101 "Request is not permitted"
 
     /// The user was deleted or has a newer certificate, or the host was removed, revoked or replaced. A user
     /// needs `blockctl user create`. A host needs an empty state directory and `blockctl cluster join`.
@@ -698,4 +698,68 @@ pub const ERRORS: &[Entry] = entries! {
     /// The host has mapped the volume again, or the volume was rolled back or has lost unflushed writes. The
     /// old device may have outdated data in its cache, so it cannot continue. Delete the pod.
     E2502 "Device has lost its claim on the volume"
+
+    /// The message lists the properties that the object can have. Quotas belong to projects, and `max_volume_size`
+    /// and `max_snapshots` to projects and classes. The guide "Projects, classes and labels" describes them all.
+    E2700 "Unknown property"
+
+    /// The message gives the expected syntax. `none` lifts a limit, and `inherit` removes the property, so neither
+    /// can be the name of a project or class.
+    E2701 "Invalid value for a property"
+
+    /// A volume takes its pool, failure domain, zones and snapshot policy from its class or project only when it is
+    /// created. Change them with `blockctl volume move`, `blockctl policy attach` and `blockctl policy detach`.
+    E2702 "Property cannot be changed with volume set"
+
+    /// A project must have no volumes, and a class no volumes or projects, not even in the trash. A policy must not be
+    /// the `snapshot_policy` of a class or project. The four preset classes cannot be deleted.
+    E2703 "Project, class or policy is in use"
+
+    /// The volume's class or project sets `max_volume_size`. `blockctl volume get` shows the limit and its source.
+    E2704 "Volume would be too large"
+
+    /// The sizes of a project's volumes must not add up to more than its `quota`, however little of them is in use.
+    /// `blockctl project show` gives both figures. Volumes in the trash do not count.
+    E2705 "Project's quota is exceeded"
+
+    /// The project sets `overcommit`. The sizes of all volumes in the pool, including those of other projects,
+    /// multiplied by their copies, must not exceed that percentage of the pool's raw capacity.
+    E2706 "Pool would be overcommitted"
+
+    /// The volume's class or project sets `max_snapshots`. Each attached policy counts with the number of snapshots
+    /// that it retains in the long run, which `blockctl policy show` gives.
+    E2707 "Volume would have too many snapshots"
+
+    /// A cluster can have 1,000 projects and 1,000 classes.
+    E2708 "Too many projects or classes"
+
+    /// A cluster has at most 256 named pools. Delete one that is no longer used.
+    E2730 "Too many pools"
+
+    /// A pool can be deleted only when it has no drives and no volumes, including those in the trash,
+    /// and no class or project names it. The pool `default` always exists.
+    E2731 "Pool is in use"
+
+    /// `pool remove` takes only drives of the named pool. `blockctl drive list` shows each drive's pool.
+    E2732 "Drive is in another pool"
+
+    /// All drives are in named pools, so a volume cannot go to the default pool. Create it with
+    /// `--set pool=NAME`, or give its class or project a pool.
+    E2733 "Volume needs a pool"
+
+    /// Each copy needs its own node, or its own zone if the failure domain is the zone. Only drives of
+    /// the volume's pool and its allowed zones count. Add drives to the pool, or use fewer copies.
+    E2734 "Too few failure domains in the pool"
+
+    /// Without these drives, a volume that has replicas on them could not keep all of its copies in its
+    /// pool. Add other drives to that pool, or move the volume. To let volumes change pools together
+    /// with their drives, use `--keep-data`.
+    E2735 "Drives are needed by their pool"
+
+    /// The replicas that would have to move do not fit below `full_percent` at their destination, beside
+    /// the volumes that are already moving there. Nothing was changed. Free space there, or add drives.
+    E2736 "Not enough space in the pool"
+
+    /// The failure domain is `node` or `zone`. The media type is `nvme`, `ssd` or `hdd`.
+    E2737 "Invalid failure domain or media type"
 };

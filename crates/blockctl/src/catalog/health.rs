@@ -170,6 +170,12 @@ pub const HEALTH: &[Entry] = entries! {
     /// the nodes that are down. `blockctl volume show VOLUME` shows which drives are missing.
     VOLUME_FROZEN "Volumes are waiting for drive reports"
 
+    /// Some replicas of these volumes are outside their pool or their allowed zones, or share a zone
+    /// although the failure domain is the zone. That follows a cancelled move, a change of a node's
+    /// zone, `--keep-data` or a metadata restore. The data is intact, and does not move by itself. Run
+    /// `blockctl volume move VOLUME`, or add `--pool POOL` if the volume should be elsewhere.
+    VOLUME_MISPLACED "Volumes have replicas in the wrong pool or zone"
+
     /// These volumes were created while only one node had drives, so the loss of a drive loses their data.
     /// They get a second and a third copy automatically when other nodes have drives. To keep one copy on
     /// purpose and end the warning, run `blockctl volume set VOLUME copies=1`.

@@ -1,6 +1,7 @@
 //! `blockctl drive`.
 
 use super::job::DrainOptions;
+use super::pool;
 use crate::admin;
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
@@ -30,6 +31,7 @@ pub enum Command {
         drive: String,
     },
     Add(Add),
+    Media(pool::SetMedia),
     /// Start a job that moves all replicas off a drive.
     ///
     /// Volumes stay online and fully replicated. The drive receives no new replicas until the drain is
@@ -64,6 +66,7 @@ impl Command {
             Command::List { available: true } => list_available(),
             Command::Show { drive } => Ok(format_drive(&find(context, &drive).await?)),
             Command::Add(args) => args.run(context).await,
+            Command::Media(args) => args.run(context).await,
             Command::Drain { drive, drain } => {
                 let id = find(context, &drive).await?.id;
                 let request =
@@ -117,6 +120,9 @@ pub struct Add {
     /// Format the drive even if it holds a file system or other known data. The reason is logged.
     #[arg(long, value_name = "REASON")]
     force: Option<String>,
+    /// Put the drive into this pool instead of the default pool.
+    #[arg(long)]
+    pool: Option<String>,
 }
 
 impl Add {
@@ -135,6 +141,9 @@ impl Add {
         let path =
             std::path::absolute(&self.path).map_err(|error| CliError::io(self.path.display(), &error))?;
         let path = path.display().to_string();
+        if let Some(name) = &self.pool {
+            pool::find(context, name).await?;
+        }
         let preview = match self.no_format {
             true => context.preview(&format!("add drive {path}")),
             false => context.confirm(&format!("format {path} and add it as a drive"), &path)?,
@@ -142,14 +151,20 @@ impl Add {
 
         let mut blockd =
             BlockdAdminClient::new(admin::connect(context, self.node.as_deref(), &self.socket).await?);
-        let force = self.force.unwrap_or_default();
-        let request = v1::AddDriveRequest { path: path.clone(), format: !self.no_format, force };
+        let (force, pool) = (self.force.unwrap_or_default(), self.pool.clone().unwrap_or_default());
+        let request = v1::AddDriveRequest { path: path.clone(), format: !self.no_format, force, pool };
         let request = api::dry_run::request(request, preview.as_ref().map(|_| 0));
         let Some(added) = api::dry_run::outcome(blockd.add_drive(request).await)?.into_inner() else {
             return Ok(preview.unwrap_or_default());
         };
         let id = drive_id(added.drive);
-        let text = format!("Added drive {id} at {path} ({})", format_size(added.capacity));
+        let mut text = format!("Added drive {id} at {path} ({})", format_size(added.capacity));
+        // A drive that the cluster knew already has kept its pool.
+        let known = match self.pool.filter(|_| self.no_format) {
+            Some(wanted) => find(context, &id).await.ok().filter(|drive| drive.pool != wanted),
+            None => None,
+        };
+        text.extend(known.map(|drive| format!(". It stays in pool {}; see blockctl pool add", drive.pool)));
         Ok(Output::new(
             "drive.add/1",
             json!({"id": id, "path": path, "capacity_bytes": added.capacity}),
@@ -158,7 +173,7 @@ impl Add {
     }
 }
 
-async fn list(context: &Context) -> Result<Vec<v1::Drive>> {
+pub(super) async fn list(context: &Context) -> Result<Vec<v1::Drive>> {
     Ok(context.control()?.call(v1::ListDrivesRequest {}, Rpc::list_drives).await?.drives)
 }
 
@@ -185,7 +200,7 @@ fn list_available() -> Result<Output> {
 }
 
 /// Finds the only drive whose ID starts with `query` or whose path equals it.
-async fn find(context: &Context, query: &str) -> Result<v1::Drive> {
+pub(super) async fn find(context: &Context, query: &str) -> Result<v1::Drive> {
     let mut drives = list(context).await?;
     drives.retain(|drive| drive_id(drive.id).starts_with(&query.to_lowercase()) || drive.path == query);
     match drives.len() {
@@ -201,7 +216,9 @@ async fn find(context: &Context, query: &str) -> Result<v1::Drive> {
 }
 
 fn format_list(drives: &[v1::Drive]) -> Output {
+    let has_pools = drives.iter().any(|drive| !drive.pool.is_empty());
     let rows = drives.iter().map(|drive| {
+        let pool = [drive.pool.clone(), drive.media.clone()].into_iter().filter(|_| has_pools);
         [
             drive_id(drive.id),
             drive.node_name.clone(),
@@ -213,8 +230,12 @@ fn format_list(drives: &[v1::Drive]) -> Output {
             format_size(drive.capacity)
                 + &text_if(drive.grown_by > 0, format!(" (+{} unused)", format_size(drive.grown_by))),
         ]
+        .into_iter()
+        .chain(pool)
     });
-    let text = table(&["ID", "NODE", "PATH", "STATE", "REPLICAS", "VOLUMES", "USED", "CAPACITY"], rows);
+    let mut header = vec!["ID", "NODE", "PATH", "STATE", "REPLICAS", "VOLUMES", "USED", "CAPACITY"];
+    header.extend(["POOL", "MEDIA"].into_iter().filter(|_| has_pools));
+    let text = table(&header, rows);
     Output::new("drive.list/1", json!({"drives": Value::from_iter(drives.iter().map(to_json))}), text)
 }
 
@@ -223,6 +244,8 @@ fn format_drive(drive: &v1::Drive) -> Output {
         ("Drive", drive_id(drive.id)),
         ("Node", drive.node_name.clone()),
         ("Path", drive.path.clone()),
+        ("Pool", drive.pool.clone()),
+        ("Media", drive.media.clone()),
         ("State", format!("{}{}", drive.state, lasting(drive.down_since_ms))),
         ("Usage", format!("{} of {}", format_size(drive.used), format_size(drive.capacity))),
         (
@@ -249,5 +272,7 @@ fn to_json(drive: &v1::Drive) -> Value {
         "volumes": drive.volumes, "capacity_bytes": drive.capacity, "used_bytes": drive.used,
         "unused_bytes": drive.grown_by, "bad_blocks": drive.bad_blocks,
         "scrubbed_percent": drive.scrub_percent,
+        "pool": if drive.pool.is_empty() { "default" } else { &drive.pool },
+        "media": Some(&drive.media).filter(|media| !media.is_empty()),
     })
 }

@@ -9,12 +9,14 @@
 //! its checks and then calls [`Context::preview`] or [`Context::confirm`].
 
 mod cluster;
+mod definition;
 mod dev;
 mod drive;
 mod job;
 mod load;
 mod node;
 mod policy;
+mod pool;
 pub mod snapshot;
 mod user;
 pub mod volume;
@@ -57,6 +59,9 @@ pub enum Command {
     /// List, add, drain and remove drives.
     #[command(subcommand, after_help = examples!("drive list"))]
     Drive(drive::Command),
+    /// Group drives into pools, such as one for NVMe and one for hard disks.
+    #[command(subcommand, after_help = examples!("pool list"))]
+    Pool(pool::Command),
     /// Create, inspect, resize, clone and delete volumes.
     #[command(subcommand, after_help = examples!("volume create web --size 20GiB"))]
     Volume(volume::Command),
@@ -66,7 +71,13 @@ pub enum Command {
     /// Manage policies that create and expire snapshots on a schedule.
     #[command(subcommand, after_help = examples!("policy list"))]
     Policy(policy::Command),
-    /// Create, list and delete the certificates of administrators and NBD clients.
+    /// Manage projects, which group volumes under quotas and defaults.
+    #[command(subcommand, after_help = examples!("project list"))]
+    Project(definition::ProjectCommand),
+    /// Manage classes, which bundle a pool, copies, limits and a snapshot policy.
+    #[command(subcommand, after_help = examples!("class list"))]
+    Class(definition::ClassCommand),
+    /// Create, list and delete users, which have a certificate and a role.
     #[command(subcommand, after_help = examples!("user create ann --output ann"))]
     User(user::Command),
     Events(cluster::Events),
@@ -100,9 +111,12 @@ impl Command {
             Command::Cluster(command) => block_on(command.run(context)),
             Command::Node(command) => block_on(command.run(context)),
             Command::Drive(command) => block_on(command.run(context)),
+            Command::Pool(command) => block_on(command.run(context)),
             Command::Volume(command) => command.run(context),
             Command::Snapshot(command) => command.run(context),
             Command::Policy(command) => block_on(command.run(context)),
+            Command::Project(command) => block_on(command.run(context)),
+            Command::Class(command) => block_on(command.run(context)),
             Command::User(command) => block_on(command.run(context)),
             Command::Events(args) => block_on(args.run(context)),
             Command::Job(command) => block_on(command.run(context)),

@@ -1,6 +1,7 @@
 //! `blockctl snapshot`. The data transfer of `diff`, `export` and `import` is in [`crate::transfer`].
 
 use super::block_on;
+use super::volume::select::Selection;
 use super::volume::space::{self, SnapshotUsage};
 use crate::context::Context;
 use crate::error::{CliError, Result};
@@ -146,11 +147,21 @@ impl Command {
 #[command(after_help = examples!(
     "snapshot create web@monday",
     "snapshot create db@backup db-log@backup --group --label app=shop --protect-until 30d",
+    "snapshot create --selector app=shop --name monday --group",
 ))]
 pub struct Create {
     /// Snapshots to create.
-    #[arg(required = true, value_name = "VOLUME@SNAPSHOT")]
+    #[arg(
+        required_unless_present = "selection",
+        conflicts_with = "selection",
+        value_name = "VOLUME@SNAPSHOT"
+    )]
     names: Vec<SnapshotName>,
+    #[command(flatten)]
+    selection: Selection,
+    /// Name of the snapshots of the selected volumes.
+    #[arg(long, value_name = "SNAPSHOT", required_unless_present = "names", conflicts_with = "names")]
+    name: Option<String>,
     /// Take all snapshots atomically at the same point in time, instead of one after another.
     #[arg(long)]
     group: bool,
@@ -163,7 +174,11 @@ pub struct Create {
 }
 
 impl Create {
-    async fn run(self, context: &Context) -> Result<Output> {
+    async fn run(mut self, context: &Context) -> Result<Output> {
+        if let Some(name) = &self.name {
+            let volumes = self.selection.names(context).await?;
+            self.names = volumes.iter().map(|volume| SnapshotName::new(volume, name)).collect();
+        }
         let object = describe(&self.names) + &text_if(self.group, " as a group");
         let change = context.change(&format!("create {object}"))?.with_timeout(SEAL_TIMEOUT);
         let start = Instant::now();

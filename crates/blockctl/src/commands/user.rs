@@ -1,4 +1,4 @@
-//! `blockctl user`: client certificates for administrators and NBD clients.
+//! `blockctl user`: client certificates for people and programs.
 
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
@@ -8,6 +8,7 @@ use api::v1;
 use client::control::{Rpc, request_id};
 use client::discovery::{CONFIG_FILE, CREDENTIAL_FILES, Config};
 use proto::text::format_date;
+use roles::{Rights, Role};
 use serde_json::{Value, json};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
@@ -37,12 +38,18 @@ impl Command {
             Command::Create(args) => args.run(context).await,
             Command::List => {
                 let users = context.control()?.call(v1::ListUsersRequest {}, Rpc::list_users).await?.users;
-                let to_json = |u: &v1::User| json!({"name": u.name, "role": u.role, "expires_ms": u.expires_ms, "outdated": u.outdated});
+                let to_json = |user: &v1::User| {
+                    let (role, project) = split_role(&user.role);
+                    json!({
+                        "name": user.name, "role": role, "project": project, "expires_ms": user.expires_ms,
+                        "outdated": user.outdated,
+                    })
+                };
                 let json = json!({"users": Value::from_iter(users.iter().map(to_json))});
                 let rows = users.into_iter().map(|user| {
                     let authority =
                         if user.outdated { "old; needs user create --replace" } else { "current" };
-                    [user.name, user.role, format_date(user.expires_ms), authority.into()]
+                    [user.name, describe_role(&user.role), format_date(user.expires_ms), authority.into()]
                 });
                 Ok(Output::new("user.list/1", json, table(&["NAME", "ROLE", "EXPIRES", "CA"], rows)))
             }
@@ -58,22 +65,27 @@ impl Command {
 
 /// Create a user, and write its key and certificate to a directory.
 ///
-/// The key is generated here and is not sent to the cluster. QEMU and libnbd can use the directory as it is. For
-/// an administrator or a provisioner, it also contains a configuration file for `blockctl --config`.
+/// The key is generated here and is not sent to the cluster. QEMU and libnbd can use the directory as it is. Unless
+/// the role is `nbd`, it also contains a configuration file for `blockctl --config`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "user create ann --output ann",
+    "user create bob --role operator --project lab --output bob",
     "user create k8s --role provisioner --output k8s",
     "user create backup --role nbd --output /etc/pki/blockd --ttl 365d",
 ))]
 pub struct Create {
     /// Name of the user.
     name: String,
-    /// The user's role: `admin` administers the cluster, `nbd` only opens volumes that are granted to it, and
-    /// `provisioner`, for the Kubernetes driver, manages and opens the volumes that it has created or was granted
-    /// [default: admin, or with --replace the user's present role]
-    #[arg(long, value_parser = ["admin", "nbd", "provisioner"])]
+    /// The user's role: `viewer` reads, `operator` also manages volumes and snapshots, and `admin` does everything.
+    /// `nbd` only opens volumes that are granted to it. `provisioner`, for the Kubernetes driver, manages and opens the
+    /// volumes that it has created or was granted [default: admin, or with --replace the user's present role and
+    /// project]
+    #[arg(long, value_parser = ["admin", "operator", "viewer", "nbd", "provisioner"])]
     role: Option<String>,
+    /// Confine the role to the volumes of this project.
+    #[arg(long, value_name = "PROJECT", requires = "role")]
+    project: Option<String>,
     /// Directory for the files. It is created if necessary.
     #[arg(long, value_name = "DIR")]
     output: PathBuf,
@@ -87,7 +99,8 @@ pub struct Create {
 
 impl Create {
     async fn run(self, context: &Context) -> Result<Output> {
-        let Create { name, role, output, ttl, replace } = self;
+        let Create { name, role, project, output, ttl, replace } = self;
+        let role = role.map(|role| join_role(&role, project.as_deref())).transpose()?;
         let io_error = |error| CliError::io(output.display(), &error);
         let names = || CREDENTIAL_FILES.into_iter().chain([CONFIG_FILE]);
         if let Some(path) = names().map(|file| output.join(file)).find(|path| !replace && path.exists()) {
@@ -122,13 +135,15 @@ impl Create {
 
         let authorities = credential.authorities().iter().map(pki::Certificate::pem).collect();
         let mut texts = vec![credential.key().pem(), credential.certificate().pem(), authorities];
-        let mut text = format!("Created user {name} with role {role} in {}", output.display());
+        let mut text =
+            format!("Created user {name} with role {} in {}", describe_role(&role), output.display());
+        let (role, project) = split_role(&role);
         if role != "nbd" {
             let endpoints =
                 metads.into_iter().filter(|metad| metad.voter).map(|metad| metad.address).collect();
             texts.push(Config { endpoints, certificates: ".".into() }.to_toml());
         }
-        if role == "admin" {
+        if ![Role::Nbd, Role::Provisioner].map(Role::as_str).contains(&role) {
             text += &format!(
                 "\nTo use it, run: blockctl --config {} cluster status",
                 output.join(CONFIG_FILE).display()
@@ -139,10 +154,27 @@ impl Create {
             replace_file(&output, file, contents, mode).map_err(io_error)?;
         }
         let files: Vec<_> = names().take(texts.len()).collect();
-        let json =
-            json!({"name": name, "role": role, "output": output.display().to_string(), "files": files});
+        let json = json!({"name": name, "role": role, "project": project, "output": output.display().to_string(), "files": files});
         Ok(Output::new("user.create/1", json, text))
     }
+}
+
+/// Returns a role and its project as the API writes them.
+pub fn join_role(role: &str, project: Option<&str>) -> Result<String> {
+    let text = project.map_or_else(|| role.into(), |project| format!("{role}:{project}"));
+    let rights =
+        text.parse::<Rights>().map_err(|cause| CliError::usage(cause, "correct or omit --project"))?;
+    Ok(rights.to_string())
+}
+
+/// Reverses [`join_role`], also for the roles of a later release.
+pub fn split_role(text: &str) -> (&str, Option<&str>) {
+    text.split_once(':').map_or((text, None), |(role, project)| (role, Some(project)))
+}
+
+/// Formats a role from the API as `viewer` or `viewer in project lab`.
+pub fn describe_role(text: &str) -> String {
+    text.parse::<Rights>().map_or_else(|_| text.into(), |rights| rights.describe())
 }
 
 fn replace_file(dir: &Path, name: &str, text: &str, mode: u32) -> std::io::Result<()> {

@@ -46,6 +46,8 @@ pub struct ImportImage {
     /// Number of replicas, from 1 to 5 [default: as in `volume create`]
     #[arg(long, value_name = "N")]
     copies: Option<u32>,
+    #[command(flatten)]
+    config: crate::commands::volume::ConfigOptions,
     /// Format of the source [default: detected for regular files whose names do not end in .raw, and otherwise raw]
     #[arg(long, value_enum, value_name = "FORMAT")]
     source_format: Option<Format>,
@@ -202,6 +204,7 @@ impl ImportImage {
             // metad refuses a size that is too large.
             size: size.checked_next_multiple_of(VOLUME_SIZE_STEP).unwrap_or(size).max(VOLUME_SIZE_MIN),
             copies: self.copies.unwrap_or(0),
+            config: self.config.to_api()?,
             request_id: request_id(),
             ..Default::default()
         })

@@ -6,11 +6,34 @@ use crate::commands::snapshot::SEAL_TIMEOUT;
 use crate::context::Context;
 use crate::error::Result;
 use crate::output::{Output, count, exact_size, text_if};
-use crate::values::SnapshotName;
+use crate::values::{self, SnapshotName};
 use api::v1;
 use client::control::{Control, Rpc, request_id};
 use proto::text::parse_size;
 use serde_json::json;
+
+/// The class, properties and labels of a new volume.
+#[derive(clap::Args, Debug, Default)]
+pub struct ConfigOptions {
+    /// Class from which the volume gets its properties; see `class list` [default: that of its project, if any]
+    #[arg(long, value_name = "NAME")]
+    class: Option<String>,
+    /// Property that overrides the class and the project, such as pool=nvme or iops=3000. Repeat for each one.
+    #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
+    set: Vec<(String, String)>,
+    /// Label to set on the volume. Repeat for each one.
+    #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
+    label: Vec<(String, String)>,
+}
+
+impl ConfigOptions {
+    pub fn to_api(&self) -> Result<Option<v1::VolumeConfig>> {
+        let class = self.class.clone().map(|class| ("class".to_owned(), class));
+        let properties = values::unique_keys(&Vec::from_iter(class.into_iter().chain(self.set.clone())))?;
+        let labels = self.label.iter().cloned().collect();
+        Ok(Some(v1::VolumeConfig { properties, labels, remove_labels: Vec::new() }))
+    }
+}
 
 /// The options that `create` and `clone` share.
 #[derive(clap::Args, Debug)]
@@ -30,6 +53,8 @@ struct ReplicaOptions {
     /// Return without waiting for the replicas to be created on the drives.
     #[arg(long)]
     no_wait: bool,
+    #[command(flatten)]
+    config: ConfigOptions,
 }
 
 impl ReplicaOptions {
@@ -48,9 +73,10 @@ impl ReplicaOptions {
 #[command(after_help = examples!(
     "volume create web --size 20GiB",
     "volume create scratch --size 1T --copies 2",
+    "volume create genomics/reads --size 500GiB --class standard --set iops=3000 --label app=align",
 ))]
 pub struct Create {
-    /// Name of the new volume.
+    /// Name of the new volume, or PROJECT/NAME.
     name: String,
     /// Size of the volume: a multiple of 512 bytes from 4 KiB to 16 TiB.
     #[arg(long, value_parser = parse_size)]
@@ -85,6 +111,7 @@ impl Create {
             write_through: options.write_through,
             fail_when_degraded: options.fail_when_degraded,
             near: options.near_node(change.control()).await?,
+            config: options.config.to_api()?,
             request_id: request_id(),
         };
         let Some(v1::VolumeCreated { id }) = change.send(request, Rpc::create_volume).await? else {
@@ -115,7 +142,7 @@ pub struct CloneVolume {
     /// Snapshot to clone, or a volume to clone in its current state. The volume may be attached.
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = parse_source)]
     source: SnapshotName,
-    /// Name of the new volume.
+    /// Name of the new volume, or PROJECT/NAME.
     name: String,
     /// Size of the clone. Space beyond the end of the source reads as zeroes [default: the source's size]
     #[arg(long, value_parser = parse_size)]
@@ -149,6 +176,7 @@ impl CloneVolume {
             write_through: options.write_through,
             fail_when_degraded: options.fail_when_degraded,
             near: options.near_node(change.control()).await?,
+            config: options.config.to_api()?,
             request_id: request_id(),
         };
         let Some(v1::VolumeCreated { id }) = change.send(request, Rpc::clone_volume).await? else {

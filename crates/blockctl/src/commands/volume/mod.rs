@@ -6,6 +6,7 @@ mod grant;
 mod map;
 mod resize;
 mod salvage;
+pub mod select;
 mod set;
 mod show;
 pub mod space;
@@ -14,6 +15,7 @@ mod trash;
 mod verify;
 mod wait;
 
+pub use create::ConfigOptions;
 pub use show::fetch;
 pub use wait::wait_for;
 
@@ -33,7 +35,9 @@ pub enum Command {
     List(show::List),
     Show(show::Show),
     Wait(wait::Wait),
+    Get(set::Get),
     Set(set::Set),
+    Label(set::Label),
     Resize(resize::Resize),
     Rename(Rename),
     Attach(attach::Attach),
@@ -46,6 +50,7 @@ pub enum Command {
     Clone(create::CloneVolume),
     Rollback(create::Rollback),
     Flatten(resize::Flatten),
+    Move(super::pool::Move),
     Map(map::Map),
     Unmap(map::Unmap),
     Import(crate::transfer::ImportImage),
@@ -68,7 +73,9 @@ impl Command {
             Command::List(args) => block_on(args.run(context)),
             Command::Show(args) => block_on(args.run(context)),
             Command::Wait(args) => block_on(args.run(context)),
+            Command::Get(args) => block_on(args.run(context)),
             Command::Set(args) => block_on(args.run(context)),
+            Command::Label(args) => block_on(args.run(context)),
             Command::Resize(args) => block_on(args.run(context)),
             Command::Rename(args) => block_on(args.run(context)),
             Command::Attach(args) => block_on(args.run(context)),
@@ -80,6 +87,7 @@ impl Command {
             Command::Clone(args) => block_on(args.run(context)),
             Command::Rollback(args) => block_on(args.run(context)),
             Command::Flatten(args) => block_on(args.run(context)),
+            Command::Move(args) => block_on(args.run(context)),
             Command::Map(args) => args.run(context),
             Command::Unmap(args) => args.run(context),
             Command::Import(args) => args.run(context),

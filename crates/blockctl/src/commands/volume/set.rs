@@ -1,116 +1,212 @@
-//! `blockctl volume set`. A new key needs a variant of [`Setting`] and a field in the request.
+//! `blockctl volume get`, `set` and `label`. metad parses the values of the properties.
 
+use super::select::{Selection, describe};
 use super::show::fetch;
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
-use crate::output::{Output, count};
+use crate::output::{Output, count, table};
 use crate::values;
 use api::v1;
 use client::control::{Rpc, request_id};
-use serde_json::json;
+use serde_json::{Value, json};
 
-/// Change settings of a volume, which may be in use.
+/// Show the properties of a volume, and where each value comes from.
 ///
-/// Replicas are added or removed in the background, also for the volume's snapshots. Lowering a value reduces
-/// redundancy and needs confirmation.
+/// The source is `local` for the volume's own value, `class NAME`, `project NAME` or `default`.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!(
-    "volume set web copies=3",
-    "volume set scratch copies=2 min-in-sync=2 --yes",
-))]
-pub struct Set {
+#[command(after_help = examples!("volume get web", "volume get genomics/reads iops throughput"))]
+pub struct Get {
     /// Name of the volume.
     volume: String,
-    /// Settings to change together: `copies=N`, the number of replicas from 1 to 5, and `min-in-sync=N`, the
-    /// number of in-sync replicas that a write needs.
-    #[arg(required = true, value_name = "KEY=VALUE", value_parser = parse_setting)]
-    settings: Vec<Setting>,
+    /// Properties to show [default: all]
+    #[arg(value_name = "KEY")]
+    keys: Vec<String>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Setting {
-    Copies(u32),
-    MinInSync(u32),
-}
-
-fn parse_setting(text: &str) -> std::result::Result<Setting, String> {
-    let (key, value) = values::key_value(text)?;
-    let number = || value.parse().map_err(|_| format!("expected a number for {key}"));
-    match key.replace('_', "-").as_str() {
-        "copies" => number().map(Setting::Copies),
-        "min-in-sync" => number().map(Setting::MinInSync),
-        _ => Err("the keys are copies and min-in-sync".into()),
+impl Get {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let request = v1::GetPropertiesRequest { name: self.volume.clone() };
+        let mut all = context.control()?.call(request, Rpc::get_properties).await?.properties;
+        let keys: Vec<String> = self.keys.iter().map(|key| key.replace('-', "_")).collect();
+        if let Some(key) = keys.iter().find(|key| all.iter().all(|property| property.key != **key)) {
+            return Err(CliError::new(2700, exit::USAGE, format!("A volume has no property {key:?}"))
+                .fix(format!("blockctl volume get {} shows all", self.volume)));
+        }
+        all.retain(|property| keys.is_empty() || keys.contains(&property.key));
+        let json = Value::from_iter(
+            all.iter().map(|p| (p.key.clone(), json!({"value": p.value, "source": p.source}))),
+        );
+        let text =
+            table(&["PROPERTY", "VALUE", "SOURCE"], all.into_iter().map(|p| [p.key, p.value, p.source]));
+        Ok(Output::new("volume.get/1", json!({"name": self.volume, "properties": json}), text))
     }
 }
 
-impl std::fmt::Display for Setting {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Setting::Copies(n) => write!(f, "copies={n}"),
-            Setting::MinInSync(n) => write!(f, "min-in-sync={n}"),
+/// The volumes that a command changes, and the words that describe the change.
+#[derive(clap::Args, Debug)]
+struct Targets {
+    /// Name of the volume, unless options select the volumes, followed by the changes.
+    #[arg(required = true, value_name = "[VOLUME] CHANGE")]
+    words: Vec<String>,
+    #[command(flatten)]
+    selection: Selection,
+}
+
+fn usage(message: String) -> CliError {
+    CliError::new(1920, exit::USAGE, message)
+}
+
+impl Targets {
+    /// Returns the names of the volumes, and the remaining words.
+    async fn resolve(&self, context: &Context) -> Result<(Vec<String>, &[String])> {
+        match &self.words[..] {
+            words if self.selection.is_given() => Ok((self.selection.names(context).await?, words)),
+            [name, changes @ ..] if !changes.is_empty() && !name.contains('=') => {
+                Ok((vec![name.clone()], changes))
+            }
+            _ => Err(usage("expected a volume and at least one change".into()).fix("--help shows examples")),
         }
     }
 }
 
-impl Setting {
-    fn lowers_redundancy(self, volume: &v1::Volume) -> bool {
-        match self {
-            Setting::Copies(n) => n < volume.copies,
-            Setting::MinInSync(n) => n < volume.min_in_sync,
-        }
+/// Change properties of volumes, which may be in use.
+///
+/// Each change is KEY=VALUE. The keys are `iops`, `throughput`, `burst`, `class`, `grow_up_to`, `expires_after`,
+/// `copies` (from 1 to 5) and `min-in-sync` (the number of in-sync replicas that a write needs). The value `none`
+/// lifts a limit, and `inherit` returns to that of the class or project.
+///
+/// Replicas are added or removed in the background, also for the volume's snapshots. Lowering `copies` or
+/// `min-in-sync` reduces redundancy and needs confirmation. To change the pool, use `volume move`.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!(
+    "volume set web iops=3000 throughput=125MB/s",
+    "volume set web copies=3",
+    "volume set scratch copies=2 min-in-sync=2 --yes",
+    "volume set --selector app=shop class=standard",
+))]
+pub struct Set {
+    #[command(flatten)]
+    targets: Targets,
+}
+
+/// Returns the request for these `KEY=VALUE` words, without a volume.
+fn set_request(words: &[String]) -> Result<v1::SetVolumeRequest> {
+    let pairs =
+        words.iter().map(|word| values::key_value(word).map_err(|error| usage(format!("{word:?}: {error}"))));
+    let mut properties = values::unique_keys(&pairs.collect::<Result<Vec<_>>>()?)?;
+    let mut number = |key: &str| {
+        let parse = |value: String| value.parse().map_err(|_| usage(format!("expected a number for {key}")));
+        properties.remove(key).map(parse).transpose()
+    };
+    let (copies, min_in_sync) = (number("copies")?, number("min_in_sync")?);
+    Ok(v1::SetVolumeRequest {
+        copies,
+        min_in_sync,
+        config: Some(v1::VolumeConfig { properties, ..Default::default() }),
+        ..Default::default()
+    })
+}
+
+/// Sends `request` for each volume in turn.
+async fn send(
+    change: &crate::change::Change,
+    names: &[String],
+    request: &v1::SetVolumeRequest,
+) -> Result<()> {
+    for (index, name) in names.iter().enumerate() {
+        let request =
+            v1::SetVolumeRequest { name: name.clone(), request_id: request_id(), ..request.clone() };
+        change
+            .send(request, Rpc::set_volume)
+            .await
+            .map_err(|error| change.failed_after(&names[..index], error))?;
     }
+    Ok(())
 }
 
 impl Set {
-    fn request(&self) -> Result<v1::SetVolumeRequest> {
-        let mut request = v1::SetVolumeRequest {
-            name: self.volume.clone(),
-            request_id: request_id(),
-            ..Default::default()
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let ((names, words), control) = (self.targets.resolve(context).await?, context.control()?);
+        let (request, (object, confirmation)) = (set_request(words)?, describe(&names));
+        let mut before = Vec::new();
+        for name in &names {
+            before.push(fetch(&control, name).await?);
+        }
+        let lowers = |old: &v1::Volume| {
+            request.copies.is_some_and(|n| n < old.copies)
+                || request.min_in_sync.is_some_and(|n| n < old.min_in_sync)
         };
-        for &setting in &self.settings {
-            let repeated = match setting {
-                Setting::Copies(n) => request.copies.replace(n).is_some(),
-                Setting::MinInSync(n) => request.min_in_sync.replace(n).is_some(),
-            };
-            if repeated {
-                let message = format!("{setting} repeats an earlier key");
-                return Err(CliError::new(1920, exit::USAGE, message).fix("give each key once"));
+        let outcome = format!("{} on {object}", words.join(" "));
+        let change = match before.iter().any(lowers) {
+            true => context
+                .destructive_change(&format!("set {outcome} and reduce its redundancy"), &confirmation)?,
+            false => context.change(&format!("set {outcome}"))?,
+        };
+        send(&change, &names, &request).await?;
+        match &before[..] {
+            _ if context.dry_run => Ok(change.preview()),
+            [before] if !self.targets.selection.is_given() => {
+                Ok(report(before, &fetch(&control, &before.name).await?, &request, &outcome))
+            }
+            _ => Ok(Output::new("volume.set.many/1", json!({"names": names}), format!("Set {outcome}"))),
+        }
+    }
+}
+
+/// Describes the change of one volume, and the steps that remain.
+fn report(before: &v1::Volume, after: &v1::Volume, request: &v1::SetVolumeRequest, outcome: &str) -> Output {
+    let v1::Volume { ref name, copies, min_in_sync, inherited_copies, .. } = *after;
+    let only_replication = request.config.as_ref().is_none_or(|config| config.properties.is_empty());
+    let mut lines = vec![match only_replication {
+        true => format!("Set volume {name} to copies={copies} min-in-sync={min_in_sync}"),
+        false => format!("Set {outcome}"),
+    }];
+    if copies > before.copies {
+        lines.push(format!("The new replicas are filled in the background: blockctl volume wait {name}"));
+    }
+    if let Some(inherited) = inherited_copies.filter(|inherited| *inherited < copies) {
+        let (parent, replicas) = (&after.parent, count(inherited, "replica"));
+        lines.push(format!(
+            "The data that it reads from {parent} has only {replicas}: blockctl volume flatten {name}"
+        ));
+    }
+    if after.class != before.class {
+        lines.push(format!(
+            "Its pool, copies, snapshot policy and expiry are unchanged: blockctl volume get {name}"
+        ));
+    }
+    let json = json!({
+        "name": name, "copies": copies, "min_in_sync": min_in_sync, "inherited_copies": inherited_copies,
+    });
+    Output::new("volume.set/1", json, lines.join("\n"))
+}
+
+/// Set or remove labels on volumes.
+///
+/// KEY=VALUE sets a label, and KEY- removes one. `volume list`, `volume set`, `volume delete` and `snapshot create`
+/// can select volumes by their labels.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("volume label web app=shop reviewed-", "volume label --project genomics owner=ann"))]
+pub struct Label {
+    #[command(flatten)]
+    targets: Targets,
+}
+
+impl Label {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let (names, words) = self.targets.resolve(context).await?;
+        let mut config = v1::VolumeConfig::default();
+        for word in words {
+            match (values::key_value(word), word.strip_suffix('-')) {
+                (Ok((key, value)), _) => drop(config.labels.insert(key, value)),
+                (Err(_), Some(key)) => config.remove_labels.push(key.into()),
+                (Err(_), None) => return Err(usage(format!("{word:?}: expected KEY=VALUE or KEY-"))),
             }
         }
-        Ok(request)
-    }
-
-    pub async fn run(self, context: &Context) -> Result<Output> {
-        let (request, name, control) = (self.request()?, &self.volume, context.control()?);
-        let before = fetch(&control, name).await?;
-        let pairs: Vec<String> = self.settings.iter().map(Setting::to_string).collect();
-        let action = format!("set {} on volume {name}", pairs.join(" "));
-        let change = match self.settings.iter().any(|setting| setting.lowers_redundancy(&before)) {
-            true => context.destructive_change(&format!("{action} and reduce its redundancy"), name)?,
-            false => context.change(&action)?,
-        };
-        change.send(request, Rpc::set_volume).await?;
-        if context.dry_run {
-            return Ok(change.preview());
-        }
-        let after = fetch(&control, name).await?;
-        let v1::Volume { copies, min_in_sync, inherited_copies, .. } = after;
-        let mut lines = vec![format!("Set volume {name} to copies={copies} min-in-sync={min_in_sync}")];
-        if copies > before.copies {
-            lines.push(format!("The new replicas are filled in the background: blockctl volume wait {name}"));
-        }
-        if let Some(inherited) = inherited_copies.filter(|inherited| *inherited < copies) {
-            lines.push(format!(
-                "The data that it reads from {} has only {}: blockctl volume flatten {name}",
-                after.parent,
-                count(inherited, "replica")
-            ));
-        }
-        let json = json!({
-            "name": name, "copies": copies, "min_in_sync": min_in_sync, "inherited_copies": inherited_copies,
-        });
-        Ok(Output::new("volume.set/1", json, lines.join("\n")))
+        let object = format!("the labels of {}", describe(&names).0);
+        let change = context.change(&format!("change {object}"))?;
+        send(&change, &names, &v1::SetVolumeRequest { config: Some(config), ..Default::default() }).await?;
+        Ok(change.report(Output::new("volume.label/1", json!({"names": names}), format!("Changed {object}"))))
     }
 }
 
@@ -120,13 +216,12 @@ mod tests {
 
     #[test]
     fn several_settings_form_one_request_and_each_key_counts_once() {
-        let set = |pairs: &[&str]| {
-            let settings = pairs.iter().map(|pair| parse_setting(pair).unwrap()).collect();
-            Set { volume: "v".into(), settings }.request()
-        };
-        let request = set(&["copies=4", "min_in_sync=3"]).unwrap();
+        let set = |words: &str| set_request(&Vec::from_iter(words.split(' ').map(String::from)));
+        let request = set("copies=4 min-in-sync=3 grow-up-to=1T").unwrap();
         assert_eq!((request.copies, request.min_in_sync), (Some(4), Some(3)));
-        assert_eq!(set(&["copies=3", "copies=1"]).unwrap_err().code, 1920);
-        assert!(["copies", "copies=many", "colour=3"].iter().all(|pair| parse_setting(pair).is_err()));
+        assert_eq!(request.config.unwrap().properties, [("grow_up_to".into(), "1T".into())].into());
+        for words in ["copies=3 copies=1", "min_in_sync=1 min-in-sync=1", "copies", "copies=many"] {
+            assert_eq!(set(words).unwrap_err().code, 1920, "{words}");
+        }
     }
 }

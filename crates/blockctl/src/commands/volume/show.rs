@@ -2,6 +2,7 @@
 
 use super::grant::grant_text;
 use super::{quota_text, trash};
+use crate::commands::pool;
 use crate::context::Context;
 use crate::error::Result;
 use crate::output::{
@@ -194,6 +195,7 @@ fn to_text(volume: &v1::Volume, names: &NodeNames) -> String {
             ),
         ),
         ("Replicas", replication_text(volume)),
+        ("Pool", pool::placement_text(volume)),
         ("Attached", session("guest").unwrap_or_else(|| "no".into())),
         ("Migration", volume.migration.map(|m| migration_text(m, names)).unwrap_or_default()),
         ("Maintenance", session("maintenance").unwrap_or_default()),
@@ -268,7 +270,7 @@ fn to_json(volume: &v1::Volume, chunks: &[v1::Chunk], names: &NodeNames) -> Valu
         "size_bytes": volume.size, "chunk_bytes": volume.chunk_bytes, "chunk_count": volume.chunks,
         "copies": volume.copies, "min_in_sync": volume.min_in_sync, "write_through": volume.write_through,
         "min_in_force": volume.min_in_force, "inherited_copies": volume.inherited_copies,
-        "copies_will_rise": volume.copies_will_rise,
+        "copies_will_rise": volume.copies_will_rise, "pool": pool::placement_json(volume),
         "wait_when_degraded": volume.wait_when_degraded, "unhealthy_chunks": volume.unhealthy_chunks,
         "lowest_in_sync": volume.lowest_in_sync, "unhealthy_since_ms": volume.unhealthy_since_ms,
         "created_ms": volume.created_ms, "session": session, "migration": migration, "faults": faults,

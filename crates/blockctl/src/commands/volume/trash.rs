@@ -1,5 +1,6 @@
 //! `blockctl volume delete`, `restore`, `purge` and `list --trash`.
 
+use super::select::{Selection, describe};
 use crate::context::Context;
 use crate::error::Result;
 use crate::output::{Output, ago, list, table, text_if};
@@ -8,15 +9,18 @@ use client::control::{Rpc, request_id};
 use proto::text::{format_date, format_size};
 use serde_json::{Value, json};
 
-/// Delete a volume.
+/// Delete a volume, or all volumes that options select.
 ///
 /// The volume stays in the trash for the time that the cluster setting `trash` gives (24 hours by default).
 /// Until then it keeps its space, and `volume restore` can bring it back.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("volume delete web", "volume delete scratch --with-snapshots --now --yes"))]
+#[command(after_help = examples!("volume delete web", "volume delete scratch --with-snapshots --now --yes", "volume delete --selector run=17 --dry-run"))]
 pub struct Delete {
     /// Name of the volume.
-    volume: String,
+    #[arg(required_unless_present = "selection", conflicts_with = "selection")]
+    volume: Option<String>,
+    #[command(flatten)]
+    selection: Selection,
     /// Delete the volume even if it is attached. Its guest then gets I/O errors. The reason is logged.
     #[arg(long, value_name = "REASON")]
     force: Option<String>,
@@ -33,32 +37,46 @@ pub struct Delete {
 
 impl Delete {
     pub async fn run(self, context: &Context) -> Result<Output> {
-        let Delete { volume, force, with_snapshots, now, to_trash } = self;
-        let (permanently, snapshots) =
-            (text_if(now, "permanently "), text_if(with_snapshots, " and its snapshots"));
-        let change = context
-            .destructive_change(&format!("{permanently}delete volume {volume}{snapshots}"), &volume)?;
-        let request = v1::DeleteVolumeRequest {
-            name: volume.clone(),
-            force: force.unwrap_or_default(),
-            request_id: request_id(),
-            with_snapshots,
-            now,
-            despite_clones: to_trash,
+        let Delete { volume, selection, force, with_snapshots, now, to_trash } = self;
+        let names = match &volume {
+            Some(name) => vec![name.clone()],
+            None => selection.names(context).await?,
         };
-        let Some(deleted) = change.send(request, Rpc::delete_volume).await? else {
-            return Ok(change.preview());
-        };
-        let retained_until = deleted.retained_until_ms;
-        let message = match retained_until.map(format_date) {
-            None => format!("Deleted volume {volume}"),
-            Some(date) => format!(
-                "Moved volume {volume} to the trash until {date}. \
-                 To undo this, run: blockctl volume restore {volume}"
-            ),
-        };
-        let json = json!({"name": volume, "message": message, "retained_until_ms": retained_until});
-        Ok(Output::new("volume.delete/1", json, message))
+        let (object, confirmation) = describe(&names);
+        let snapshots = if names.len() == 1 { " and its snapshots" } else { " and their snapshots" };
+        let action =
+            format!("{}delete {object}{}", text_if(now, "permanently "), text_if(with_snapshots, snapshots));
+        let change = context.destructive_change(&action, &confirmation)?;
+        let mut results = Vec::new();
+        for (index, name) in names.iter().enumerate() {
+            let request = v1::DeleteVolumeRequest {
+                name: name.clone(),
+                force: force.clone().unwrap_or_default(),
+                request_id: request_id(),
+                with_snapshots,
+                now,
+                despite_clones: to_trash,
+            };
+            let result = change.send(request, Rpc::delete_volume).await;
+            let deleted = result.map_err(|error| change.failed_after(&names[..index], error))?;
+            let retained_until = deleted.and_then(|deleted| deleted.retained_until_ms);
+            let message = match retained_until.map(format_date) {
+                None => format!("Deleted volume {name}"),
+                Some(date) => format!(
+                    "Moved volume {name} to the trash until {date}. \
+                     To undo this, run: blockctl volume restore {name}"
+                ),
+            };
+            results.push((
+                json!({"name": name, "message": message, "retained_until_ms": retained_until}),
+                message,
+            ));
+        }
+        let (mut json, lines): (Vec<Value>, Vec<String>) = results.into_iter().unzip();
+        Ok(change.report(match volume {
+            Some(_) => Output::new("volume.delete/1", json.remove(0), lines.join("\n")),
+            None => Output::new("volume.delete.many/1", json!({"volumes": json}), lines.join("\n")),
+        }))
     }
 }
 

@@ -10,6 +10,7 @@ mod drives;
 mod health;
 mod installation;
 mod just_stopped;
+mod pools;
 mod preflight;
 mod released;
 mod restart;

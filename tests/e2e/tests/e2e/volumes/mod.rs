@@ -8,6 +8,8 @@ mod mapping_service;
 mod migration;
 mod names_and_sizes;
 mod policies;
+mod projects;
+mod qos;
 mod resize;
 mod snapshots;
 mod space;

@@ -1,0 +1,337 @@
+//! `blockctl pool`, and the commands of `drive` and `volume` that concern pools.
+
+use super::{drive, job};
+use crate::context::Context;
+use crate::error::{CliError, Result, exit};
+use crate::output::{Output, count, details, drive_id, table, text_if};
+use crate::values;
+use api::v1;
+use client::control::{Control, Rpc, request_id};
+use proto::text::format_size;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+const DEFAULT_POOL: &str = "default";
+
+#[derive(clap::Subcommand, Debug)]
+#[command(infer_subcommands = true)]
+pub enum Command {
+    /// Create a pool, optionally with drives.
+    #[command(after_help = examples!("pool create fast", "pool create bulk 3fa8 77c1 b204"))]
+    Create {
+        /// Name of the pool.
+        pool: String,
+        /// The drives, each by its ID, a unique prefix of the ID, or its path if only one node has that path.
+        drives: Vec<String>,
+        #[command(flatten)]
+        options: AssignOptions,
+    },
+    /// List the pools with their usable capacity.
+    #[command(visible_alias = "ls", after_help = examples!("pool list"))]
+    List,
+    /// Show a pool's capacity and drives.
+    #[command(after_help = examples!("pool show fast"))]
+    Show {
+        /// Name of the pool.
+        pool: String,
+    },
+    /// Move drives from their current pool into this one.
+    ///
+    /// A job moves the replicas on the drives to the remaining drives of their own pool. The command is refused if
+    /// they would not fit there.
+    #[command(after_help = examples!("pool add fast 3fa8 --wait"))]
+    Add {
+        /// Name of the pool.
+        pool: String,
+        /// The drives, each by its ID, a unique prefix of the ID, or its path if only one node has that path.
+        #[arg(required = true)]
+        drives: Vec<String>,
+        #[command(flatten)]
+        options: AssignOptions,
+    },
+    /// Return drives from a pool to the default pool.
+    ///
+    /// A job moves the replicas on the drives to the pool's remaining drives. The command is refused if they would not
+    /// fit there.
+    #[command(after_help = examples!("pool remove fast 3fa8 --wait"))]
+    Remove {
+        /// Name of the pool.
+        pool: String,
+        /// The drives, each by its ID, a unique prefix of the ID, or its path if only one node has that path.
+        #[arg(required = true)]
+        drives: Vec<String>,
+        #[command(flatten)]
+        options: AssignOptions,
+    },
+    /// Delete a pool that has no drives and no volumes.
+    #[command(after_help = examples!("pool delete fast"))]
+    Delete {
+        /// Name of the pool.
+        pool: String,
+    },
+}
+
+/// The options of the commands that change the pool of drives.
+#[derive(clap::Args, Debug)]
+pub struct AssignOptions {
+    /// Leave the replicas on the drives. Volumes that then lie entirely in the drives' new pool join it.
+    #[arg(long)]
+    keep_data: bool,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+/// The option to wait for the job that a command may start.
+#[derive(clap::Args, Debug)]
+struct Wait {
+    /// Wait for the replicas to move, for at most this long [default if no value is given: 1d]
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1d")]
+    #[arg(value_parser = values::duration)]
+    wait: Option<Duration>,
+}
+
+impl Wait {
+    /// Reports a change with the text `done`, or with `pending` and the job that it has started.
+    async fn finish(
+        &self,
+        control: &Control,
+        schema: &str,
+        job: Option<v1::Job>,
+        [done, pending]: [String; 2],
+    ) -> Result<Output> {
+        match (job, self.wait) {
+            (Some(job), Some(timeout)) => job::wait(control, job.id, timeout).await,
+            (Some(job), None) => {
+                let text = format!("{pending}\nTo follow the job, run: blockctl job wait j{}", job.id);
+                Ok(Output::new(schema, json!({"job": format!("j{}", job.id)}), text))
+            }
+            (None, _) => Ok(Output::new(schema, json!({"job": null}), done)),
+        }
+    }
+}
+
+impl Command {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let request = |pool: &str| v1::AssignDrivesRequest { pool: pool.into(), ..Default::default() };
+        match self {
+            Command::List => Ok(format_list(&list(context).await?)),
+            Command::Show { pool } => show(context, &pool).await,
+            Command::Create { pool, drives, options } => {
+                let what = format!("pool {pool} with {}", count(drives.len(), "drive"));
+                let request = v1::AssignDrivesRequest { create: true, ..request(&pool) };
+                options.run(context, request, &drives, ["create", "Created", &what]).await
+            }
+            Command::Add { pool, drives, options } => {
+                let what = format!("{} to pool {pool}", count(drives.len(), "drive"));
+                options.run(context, request(&pool), &drives, ["add", "Added", &what]).await
+            }
+            Command::Remove { pool, drives, options } => {
+                let what = format!("{} from pool {pool}", count(drives.len(), "drive"));
+                let request = v1::AssignDrivesRequest { from: pool, ..request(DEFAULT_POOL) };
+                options.run(context, request, &drives, ["remove", "Removed", &what]).await
+            }
+            Command::Delete { pool } => {
+                let change = context.change(&format!("delete pool {pool}"))?;
+                let done = Output::message("pool.delete/1", format!("Deleted pool {pool}"));
+                change.send(v1::DeletePoolRequest { name: pool, request_id: request_id() }, Rpc::delete_pool).await?;
+                Ok(change.report(done))
+            }
+        }
+    }
+}
+
+impl AssignOptions {
+    /// Completes and sends `request`. The command's `verb`, its past tense and its `object` describe the change.
+    async fn run(
+        &self,
+        context: &Context,
+        mut request: v1::AssignDrivesRequest,
+        drives: &[String],
+        [verb, past, object]: [&str; 3],
+    ) -> Result<Output> {
+        for query in drives {
+            request.drives.push(drive::find(context, query).await?.id);
+        }
+        (request.keep_data, request.request_id) = (self.keep_data, request_id());
+        let change = context.change(&format!("{verb} {object}"))?;
+        let Some(response) = change.send(request, Rpc::assign_drives).await? else { return Ok(change.preview()) };
+        let texts = [format!("{past} {object}"), format!("{past} {object}. Replicas of other pools are moving off")];
+        self.wait.finish(change.control(), &format!("pool.{verb}/1"), response.job, texts).await
+    }
+}
+
+async fn list(context: &Context) -> Result<Vec<v1::Pool>> {
+    Ok(context.control()?.call(v1::ListPoolsRequest {}, Rpc::list_pools).await?.pools)
+}
+
+/// Looks up a pool by its name.
+pub async fn find(context: &Context, name: &str) -> Result<v1::Pool> {
+    list(context).await?.into_iter().find(|pool| pool.name == name).ok_or_else(|| {
+        CliError::new(1007, exit::NOT_FOUND, format!("No such pool: {name}"))
+            .cause("the name is misspelled, or the pool has not been created")
+            .fix("blockctl pool list")
+    })
+}
+
+fn format_list(pools: &[v1::Pool]) -> Output {
+    let rows = pools.iter().map(|pool| {
+        let capacity = pool.capacity.clone().unwrap_or_default();
+        let counts = [pool.drives.len().to_string(), pool.volumes.to_string()];
+        let sizes = [capacity.raw, capacity.stored, capacity.usable_free, capacity.provisioned].map(format_size);
+        [pool.name.clone(), pool.media.join(",")].into_iter().chain(counts).chain(sizes)
+    });
+    let text = table(&["NAME", "MEDIA", "DRIVES", "VOLUMES", "RAW", "STORED", "FREE", "PROVISIONED"], rows);
+    Output::new("pool.list/1", json!({"pools": Value::from_iter(pools.iter().map(to_json))}), text)
+}
+
+async fn show(context: &Context, name: &str) -> Result<Output> {
+    let pool = find(context, name).await?;
+    let mut drives = drive::list(context).await?;
+    drives.retain(|drive| pool.drives.contains(&drive.id));
+    let lines = drives.iter().map(|drive| {
+        let (id, used, capacity) = (drive_id(drive.id), format_size(drive.used), format_size(drive.capacity));
+        format!("{id} on {} at {} ({}, {used} of {capacity})", drive.node_name, drive.path, drive.state)
+    });
+    let capacity = pool.capacity.clone().unwrap_or_default();
+    let free = format!("{} with {} of each chunk", format_size(capacity.usable_free), count(capacity.copies, "replica"));
+    let text = details(&[
+        ("Pool", pool.name.clone()),
+        ("Media", pool.media.join(", ")),
+        ("Volumes", format!("{} ({} provisioned)", pool.volumes, format_size(capacity.provisioned))),
+        ("Stored", format_size(capacity.stored)),
+        ("Free", text_if(!drives.is_empty(), free)),
+        ("Raw", format!("{} of {} used", format_size(capacity.raw_used), format_size(capacity.raw))),
+        ("Drives", Vec::from_iter(lines).join("\n")),
+    ]);
+    Ok(Output::new("pool.show/1", to_json(&pool), text))
+}
+
+fn to_json(pool: &v1::Pool) -> Value {
+    let capacity = pool.capacity.clone().unwrap_or_default();
+    json!({
+        "name": pool.name, "media": pool.media, "volumes": pool.volumes,
+        "drives": Value::from_iter(pool.drives.iter().map(|id| drive_id(*id))),
+        "raw_bytes": capacity.raw, "raw_used_bytes": capacity.raw_used, "copies": capacity.copies,
+        "stored_bytes": capacity.stored, "usable_free_bytes": capacity.usable_free, "usable_bytes": capacity.usable,
+        "provisioned_bytes": capacity.provisioned,
+    })
+}
+
+/// Override the media type that was detected for a drive.
+///
+/// Virtual disks and RAID controllers often report the wrong type.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("drive media 3fa8 ssd", "drive media 3fa8 auto"))]
+pub struct SetMedia {
+    /// The drive's ID, a unique prefix of the ID, or its path if only one node has that path.
+    drive: String,
+    /// The media type, or `auto` for the detected one.
+    #[arg(value_parser = ["nvme", "ssd", "hdd", "auto"])]
+    media: String,
+}
+
+impl SetMedia {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let drive = drive::find(context, &self.drive).await?.id;
+        let object = format!("the media type of drive {} to {}", drive_id(drive), self.media);
+        let change = context.change(&format!("set {object}"))?;
+        let media = text_if(self.media != "auto", self.media.clone());
+        change.send(v1::SetDriveMediaRequest { drive, media, request_id: request_id() }, Rpc::set_drive_media).await?;
+        Ok(change.report(Output::message("drive.media/1", format!("Set {object}"))))
+    }
+}
+
+/// Start a job that moves a volume and its snapshots to another pool or to other zones.
+///
+/// The volume stays online and fully replicated. Data that a clone reads from its parent stays with the parent. Without
+/// options, the command moves the replicas that violate the volume's current placement.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!(
+    "volume move db --pool fast --wait",
+    "volume move db --failure-domain zone --zones a,b,c"
+))]
+pub struct Move {
+    /// Name of the volume.
+    volume: String,
+    /// The pool to move to.
+    #[arg(long)]
+    pool: Option<String>,
+    /// Keep the copies of each chunk on different nodes, or in different zones.
+    #[arg(long, value_name = "DOMAIN", value_parser = ["node", "zone"])]
+    failure_domain: Option<String>,
+    /// Use only nodes in these zones, separated by commas.
+    #[arg(long, value_delimiter = ',')]
+    zones: Vec<String>,
+    /// Lift the restriction to certain zones.
+    #[arg(long, conflicts_with = "zones")]
+    all_zones: bool,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+impl Move {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let name = &self.volume;
+        let change = context.change(&format!("move volume {name}"))?;
+        let request = v1::MoveVolumeRequest {
+            name: name.clone(),
+            pool: self.pool.unwrap_or_default(),
+            failure_domain: self.failure_domain.unwrap_or_default(),
+            zones: self.zones,
+            all_zones: self.all_zones,
+            request_id: request_id(),
+        };
+        let Some(response) = change.send(request, Rpc::move_volume).await? else { return Ok(change.preview()) };
+        let show = v1::ShowVolumeRequest { name: name.clone(), ..Default::default() };
+        let volume = change.control().call(show, Rpc::show_volume).await?.volume.unwrap_or_default();
+        let placement = placement_of(&volume);
+        if !placement.inherited_pools.is_empty() {
+            eprintln!(
+                "The data that {name} reads from {} stays in pool {}. To move it too, run: blockctl volume flatten {name}",
+                volume.parent,
+                placement.inherited_pools.join(", ")
+            );
+        }
+        let target = target_text(&placement);
+        let texts = [format!("Volume {name} is in pool {target}"), format!("Moving volume {name} to pool {target}")];
+        self.wait.finish(change.control(), "volume.move/1", response.job, texts).await
+    }
+}
+
+fn placement_of(volume: &v1::Volume) -> v1::Placement {
+    let default = || v1::Placement { pool: DEFAULT_POOL.into(), failure_domain: "node".into(), ..Default::default() };
+    volume.placement.clone().unwrap_or_else(default)
+}
+
+/// Formats a placement like `fast, one copy per zone, only in zones a, b, c`.
+fn target_text(placement: &v1::Placement) -> String {
+    let domain = text_if(placement.failure_domain == "zone", ", one copy per zone");
+    let zones = text_if(!placement.zones.is_empty(), format!(", only in zones {}", placement.zones.join(", ")));
+    format!("{}{domain}{zones}", placement.pool)
+}
+
+/// Describes a placement for `volume show`. The text is empty for the default placement.
+pub fn placement_text(volume: &v1::Volume) -> String {
+    let Some(placement) = &volume.placement else { return String::new() };
+    let misplaced = count(placement.misplaced_replicas, "replica");
+    let mut lines = vec![target_text(placement)];
+    match (placement.job, placement.misplaced_replicas) {
+        (Some(job), _) => lines.push(format!("job j{job} has {misplaced} left to move there")),
+        (None, 1..) => lines.push(format!("{misplaced} misplaced; see blockctl explain VOLUME_MISPLACED")),
+        (None, 0) => {}
+    }
+    if !placement.inherited_pools.is_empty() {
+        lines.push(format!("its parent's data is in pool {}", placement.inherited_pools.join(", ")));
+    }
+    lines.join("\n")
+}
+
+/// Describes a placement for the JSON output of `volume show`.
+pub fn placement_json(volume: &v1::Volume) -> Value {
+    let placement = placement_of(volume);
+    json!({
+        "name": placement.pool, "failure_domain": placement.failure_domain, "zones": placement.zones,
+        "misplaced_replicas": placement.misplaced_replicas, "job": placement.job.map(|job| format!("j{job}")),
+        "inherited_pools": placement.inherited_pools,
+    })
+}

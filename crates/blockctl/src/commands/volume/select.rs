@@ -1,0 +1,72 @@
+//! The options with which a command selects several volumes.
+
+use crate::commands::definition::Kind;
+use crate::context::Context;
+use crate::error::{CliError, Result, exit};
+use api::v1;
+use client::control::Rpc;
+use client::selector::Selector;
+use proto::names::project_of;
+
+/// A volume is selected if it meets all of these conditions.
+#[derive(clap::Args, Debug, Default)]
+#[group(id = "selection", multiple = true)]
+pub struct Selection {
+    /// Select the volumes with these labels: conditions of the form KEY=VALUE, KEY!=VALUE, KEY or !KEY, with
+    /// commas between them.
+    #[arg(short = 'l', long, value_name = "CONDITIONS")]
+    selector: Option<Selector>,
+    /// Select the volumes of this project.
+    #[arg(long, value_name = "NAME")]
+    project: Option<String>,
+    /// Select the volumes of this class.
+    #[arg(long, value_name = "NAME")]
+    class: Option<String>,
+}
+
+impl Selection {
+    /// Returns whether any option was given.
+    pub fn is_given(&self) -> bool {
+        self.selector.is_some() || self.project.is_some() || self.class.is_some()
+    }
+
+    /// Returns the selected volumes by name, or all if no option was given.
+    pub async fn volumes(&self, context: &Context) -> Result<Vec<v1::VolumeSummary>> {
+        let mut volumes =
+            context.control()?.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
+        volumes.retain(|volume| {
+            self.selector.as_ref().is_none_or(|selector| selector.matches(volume))
+                && self.project.as_deref().is_none_or(|project| project_of(&volume.name) == Some(project))
+                && self.class.as_ref().is_none_or(|class| volume.class == *class)
+        });
+        // An empty result may be due to a misspelled name.
+        for (kind, name) in [(Kind::Project, &self.project), (Kind::Class, &self.class)] {
+            if let Some(name) = name.as_ref().filter(|_| volumes.is_empty()) {
+                kind.find(context, name).await?;
+            }
+        }
+        volumes.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(volumes)
+    }
+
+    /// Returns the names of the selected volumes, for a command that changes them. Fails if there are none.
+    pub async fn names(&self, context: &Context) -> Result<Vec<String>> {
+        let volumes =
+            self.volumes(context).await?.into_iter().filter(|volume| volume.retired_name.is_empty());
+        let names: Vec<String> = volumes.map(|volume| volume.name).collect();
+        let none = || CliError::new(1007, exit::NOT_FOUND, "No volume matches the selection");
+        if names.is_empty() {
+            Err(none().fix("blockctl volume list --labels shows the labels"))
+        } else {
+            Ok(names)
+        }
+    }
+}
+
+/// Returns `volume NAME` or `3 volumes (a, b, c)`, and the word with which a user confirms their destruction.
+pub fn describe(names: &[String]) -> (String, String) {
+    match names {
+        [name] => (format!("volume {name}"), name.clone()),
+        _ => (format!("{} volumes ({})", names.len(), names.join(", ")), format!("{} volumes", names.len())),
+    }
+}
