@@ -188,6 +188,18 @@ impl Control {
         Control { attempt_timeout: timeout, ..self }
     }
 
+    /// Returns the sockets or addresses of the metads that the client knows.
+    #[must_use]
+    pub fn endpoints(&self) -> Vec<String> {
+        self.directory().endpoints.clone()
+    }
+
+    /// Returns the client's credential. A client of local sockets has none.
+    #[must_use]
+    pub fn tls(&self) -> Option<&Tls> {
+        self.tls.as_ref()
+    }
+
     /// Sends `request` to the leader with `method`, and retries until a response arrives or the timeout
     /// expires.
     ///
