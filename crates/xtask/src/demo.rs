@@ -25,6 +25,8 @@ pub fn run() -> Result<()> {
     let start = Instant::now();
     let cluster = host.cluster(NODES).drive_size("1GiB").start()?;
     println!("\n1. Started {NODES} storage nodes and 3 metadata servers in {:.1?}.", start.elapsed());
+    let login_link = login_link(&cluster)?;
+    println!("   Watch it in the dashboard: {login_link}");
 
     let result = demonstrate_node_failure(&cluster);
     // Ctrl-C also ends the client that is running at that moment, which is not a failure of the cluster.
@@ -32,7 +34,7 @@ pub fn run() -> Result<()> {
     if !interrupted {
         result?;
         if std::io::stdin().is_terminal() && std::io::stdout().is_terminal() {
-            print_suggestions(&cluster);
+            print_suggestions(&cluster, &login_link);
             signals.forever().next();
         }
     }
@@ -41,6 +43,11 @@ pub fn run() -> Result<()> {
     println!("Done.");
     ensure!(!interrupted, "the demo was interrupted");
     Ok(())
+}
+
+fn login_link(cluster: &Cluster) -> Result<String> {
+    let status = cluster.json("dev status")?;
+    Ok(format!("{}/#token={}", status.string("dashboard")?, status.string("dashboard_token")?))
 }
 
 fn demonstrate_node_failure(cluster: &Cluster) -> Result<()> {
@@ -76,14 +83,19 @@ fn demonstrate_node_failure(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn print_suggestions(cluster: &Cluster) {
+fn print_suggestions(cluster: &Cluster, login_link: &str) {
     let blockctl = cluster.host().bin_dir().join("blockctl");
     println!(
         "
-The cluster is still running. Try these commands in another terminal:
+The cluster is still running. Open its dashboard, and accept the browser's warning about the certificate:
+
+    {login_link}
+
+Or try these commands in another terminal:
 
     alias blockctl='{blockctl} --dir {dir}'
     blockctl cluster status
+    blockctl top
     blockctl volume show demo
     qemu-img info '{volume}'
     blockctl snapshot create demo@first

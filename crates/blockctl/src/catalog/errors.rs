@@ -698,4 +698,17 @@ pub const ERRORS: &[Entry] = entries! {
     /// The host has mapped the volume again, or the volume was rolled back or has lost unflushed writes. The
     /// old device may have outdated data in its cache, so it cannot continue. Delete the pod.
     E2502 "Device has lost its claim on the volume"
+
+    /// The URL of a webhook starts with `http://` or `https://` and a host name. Quote it if it contains characters
+    /// that the shell interprets, or pass it on standard input with `blockctl webhook set -`.
+    E2600 "Invalid webhook URL"
+
+    /// No webhook is set, or its server did not respond with a 2xx status within four seconds. The leader posts the
+    /// message, so the host of every metad must be able to reach the server. Redirects are not followed, and an
+    /// HTTPS server needs a certificate that those hosts trust.
+    E2601 "Webhook test failed"
+
+    /// A metad serves the dashboard once it belongs to a cluster, unless its `metad.toml` has `web_address = "off"`
+    /// or another program uses the port. `blockctl cluster versions` shows metads that are too old to have one.
+    E2602 "Dashboard is not available"
 };

@@ -1,7 +1,9 @@
 //! `blockctl dev`: the command line of the development cluster in [`crate::dev`].
 
 use crate::context::Context;
-use crate::dev::{self, DEFAULT_NODES, Daemon, DevCluster, DevError, Options, ProcessState, Role, Signal};
+use crate::dev::{
+    self, DEFAULT_NODES, Daemon, Dashboard, DevCluster, DevError, Options, ProcessState, Role, Signal,
+};
 use crate::error::{CliError, Result, exit};
 use crate::output::{Output, count, list, table};
 use crate::values;
@@ -14,7 +16,7 @@ pub enum Command {
     /// Create a development cluster, or restart the one in the directory.
     ///
     /// The cluster has three metads, and each node has one drive in a sparse file. Its trash is disabled
-    /// unless you set `trash`.
+    /// unless you set `trash`. The command prints a link that logs in to the dashboard with the admin token `dev`.
     #[command(after_help = examples!(
         "--dir /tmp/dev dev up",
         "--dir /tmp/dev dev up --nodes 5 --drive-size 2GiB --set down_out=20s",
@@ -57,7 +59,7 @@ pub enum Command {
         #[arg(long)]
         wipe: bool,
     },
-    /// List the daemons with their process IDs and addresses.
+    /// List the daemons with their process IDs and addresses, and the link to the dashboard.
     #[command(after_help = examples!("--dir /tmp/dev dev status"))]
     Status,
 }
@@ -104,7 +106,7 @@ impl Command {
                 let deleted = if wipe { " and deleted the cluster" } else { "" };
                 Ok(Output::message("dev.down/1", format!("Stopped {stopped}{deleted}")))
             }
-            Command::Status => status(&cluster),
+            Command::Status => status(&cluster).await,
         }
     }
 }
@@ -127,7 +129,20 @@ async fn up(context: &Context, cluster: &DevCluster, options: &Options) -> Resul
         "dir": dir.to_string(), "nodes": info.nodes, "drive_bytes": info.drive_size, "cluster": info.cluster,
         "metad": cluster.endpoints()?,
     });
-    Ok(Output::new("dev.up/1", json, text))
+    with_dashboard(cluster, Output::new("dev.up/1", json, text)).await
+}
+
+/// Adds the dashboard's address and token to `output`.
+async fn with_dashboard(cluster: &DevCluster, mut output: Output) -> Result<Output> {
+    let dashboard = Dashboard::find(cluster).await?;
+    if let Some(url) = &dashboard.url {
+        let no_token = || "needs a token from `blockctl token create NAME --role admin`".into();
+        output.text +=
+            &format!("\nDashboard: {url}\nLogin: {}", dashboard.login_link().unwrap_or_else(no_token));
+    }
+    output.json.insert("dashboard".into(), dashboard.url.into());
+    output.json.insert("dashboard_token".into(), dashboard.token.into());
+    Ok(output)
 }
 
 /// Reports which daemons a command acted on.
@@ -137,7 +152,7 @@ fn affected(schema: &str, action: &str, daemons: &[Daemon]) -> Output {
     Output::new(schema, json!({"processes": names}), text)
 }
 
-fn status(cluster: &DevCluster) -> Result<Output> {
+async fn status(cluster: &DevCluster) -> Result<Output> {
     let (mut rows, mut processes) = (Vec::new(), Vec::new());
     for daemon in cluster.daemons()? {
         let process = dev::Process::find(cluster, daemon)?;
@@ -155,7 +170,7 @@ fn status(cluster: &DevCluster) -> Result<Output> {
         rows.push([name, role.into(), pid, state.into(), socket.or(address).unwrap_or_default()]);
     }
     let text = table(&["NAME", "ROLE", "PID", "STATE", "ADDRESS"], rows);
-    Ok(Output::new("dev.status/1", json!({"processes": processes}), text))
+    with_dashboard(cluster, Output::new("dev.status/1", json!({"processes": processes}), text + "\n")).await
 }
 
 impl From<DevError> for CliError {

@@ -13,6 +13,7 @@ mod dev;
 mod drive;
 mod job;
 mod load;
+mod monitoring;
 mod node;
 mod policy;
 pub mod snapshot;
@@ -69,6 +70,15 @@ pub enum Command {
     /// Create, list and delete the certificates of administrators and NBD clients.
     #[command(subcommand, after_help = examples!("user create ann --output ann"))]
     User(user::Command),
+    /// Create, list and revoke the tokens for the dashboard, the HTTP API and the metrics pages.
+    ///
+    /// These API tokens cannot add a host to the cluster. `cluster token` creates the join tokens for that.
+    #[command(subcommand, after_help = examples!("token create ann --role admin"))]
+    Token(monitoring::token::Command),
+    Dashboard(monitoring::dashboard::Dashboard),
+    /// Post changes of the cluster's health to a chat service or another URL.
+    #[command(subcommand, after_help = examples!("webhook set https://chat.example.com/hooks/abc"))]
+    Webhook(monitoring::webhook::Command),
     Events(cluster::Events),
     /// List, follow and cancel background jobs.
     #[command(subcommand, after_help = examples!("job list"))]
@@ -104,6 +114,9 @@ impl Command {
             Command::Snapshot(command) => command.run(context),
             Command::Policy(command) => block_on(command.run(context)),
             Command::User(command) => block_on(command.run(context)),
+            Command::Token(command) => block_on(command.run(context)),
+            Command::Dashboard(args) => block_on(args.run(context)),
+            Command::Webhook(command) => block_on(command.run(context)),
             Command::Events(args) => block_on(args.run(context)),
             Command::Job(command) => block_on(command.run(context)),
             Command::Load(args) => args.run(context),

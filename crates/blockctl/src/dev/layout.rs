@@ -4,6 +4,7 @@
 //! creating.json   Exists while `dev up` creates the cluster. If it remains, the cluster is incomplete.
 //! cluster.json    The ClusterInfo. Written once all daemons are ready.
 //! metad.addrs     The metads' addresses, one per line, for the nodes to read.
+//! api-token       The secret of an admin token for the dashboard. Only its owner can read it.
 //! m1/             metad.toml, state/, admin.sock, log, pid
 //! n1/             blockd.toml, state/, drive0, nbd.sock, admin.sock, log, pid
 //! ```
@@ -157,6 +158,10 @@ impl DevCluster {
         self.dir.join("metad.addrs")
     }
 
+    pub(super) fn token_file(&self) -> PathBuf {
+        self.dir.join("api-token")
+    }
+
     pub(super) fn info_file(&self) -> PathBuf {
         self.dir.join("cluster.json")
     }
@@ -223,7 +228,9 @@ impl DevCluster {
     /// cluster go last, so a deletion that fails or is interrupted can be repeated.
     pub(super) fn remove_files(&self, nodes: u32) -> Result<()> {
         let dirs = Daemon::all(nodes).into_iter().map(|daemon| self.daemon_dir(daemon));
-        for path in dirs.chain([self.addresses_file(), self.marker_file(), self.info_file()]) {
+        for path in
+            dirs.chain([self.addresses_file(), self.token_file(), self.marker_file(), self.info_file()])
+        {
             let result =
                 if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
             if result.as_ref().is_err_and(|error| error.kind() != std::io::ErrorKind::NotFound) {

@@ -4,11 +4,13 @@
 //! ([`DevCluster`]), acts, and exits. A process is identified by its PID together with its start time, and is
 //! signalled through a pidfd, so an unrelated process that reuses the PID is never affected ([`Process`]).
 
+mod dashboard;
 mod layout;
 mod lifecycle;
 mod process;
 mod up;
 
+pub use dashboard::Dashboard;
 pub use layout::{ClusterInfo, Daemon, DevCluster, Role};
 pub use lifecycle::{check_down, down, kill, resolve, start};
 pub use process::{Process, ProcessState, Signal, sibling_program};

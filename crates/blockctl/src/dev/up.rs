@@ -3,6 +3,7 @@
 //! Creation either completes or leaves nothing behind. Errors and Ctrl-C drop the [`Creation`], which cleans
 //! up. After SIGKILL, the marker file lets `dev down --wipe` do so.
 
+use super::dashboard::ensure_token;
 use super::layout::{ClusterInfo, CreationMarker, Daemon, DevCluster};
 use super::lifecycle::{POLL_INTERVAL, READY_TIMEOUT, start, wait_for_metads, wait_for_nodes};
 use super::process::{Spawned, kill_child, sibling_program};
@@ -74,6 +75,7 @@ pub async fn up(cluster: &DevCluster, options: &Options) -> Result<ClusterInfo> 
     };
     start(cluster, &Daemon::all(info.nodes)).await?;
     apply_settings(&Control::new(cluster.sockets()?, READY_TIMEOUT)?, &options.settings).await?;
+    ensure_token(cluster, cluster.sockets()?).await?;
     Ok(info)
 }
 
@@ -168,6 +170,7 @@ impl<'a> Creation<'a> {
             self.spawned.push(Spawned::new(cluster, Daemon::node(node))?);
         }
         wait_for_nodes(cluster, &control, &mut self.spawned).await?;
+        ensure_token(cluster, Daemon::metads().map(|metad| cluster.metad_socket(metad)).collect()).await?;
         let info = ClusterInfo { nodes: self.nodes, drive_size, cluster: cluster_id };
         write_json(&cluster.info_file(), &info)?;
         // The cluster exists from here on. A marker file that remains beside `cluster.json` is ignored.

@@ -167,7 +167,8 @@ impl Init {
         };
         let next = format!(
             "{ADD_DRIVES}\n\nAdd the next host by running this on it within an hour:\n\n    blockctl cluster join {token}\n\n\
-             Each token admits one host. For each further host, get another with: blockctl cluster token"
+             Each token admits one host. For each further host, get another with: blockctl cluster token\n\n\
+             For the address of the web dashboard and how to log in, run: blockctl dashboard"
         );
         let mut output = host.report("cluster.init/1", &headline, Some(&control), &next).await?;
         output.json.insert("token".into(), token.into());

@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Create a token with which one host can join the cluster.
 ///
 /// The token works once. Until then, keep it as secret as a root password: unless it is `--node-only`, the host
-/// that uses it can administer the cluster.
+/// that uses it can administer the cluster. For the dashboard and the HTTP API, use `token create` instead.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("cluster token", "cluster token --node-only --ttl 10m", "cluster token --cancel-all"))]
 pub struct Token {

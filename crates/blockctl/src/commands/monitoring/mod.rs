@@ -1,0 +1,5 @@
+//! The commands that show the cluster's load and capacity, and those that set up access for monitoring.
+
+pub mod dashboard;
+pub mod token;
+pub mod webhook;

@@ -1,0 +1,110 @@
+//! `blockctl token`: the tokens for the dashboard, the HTTP API and the metrics pages.
+
+use crate::context::Context;
+use crate::error::Result;
+use crate::output::{Format, Output, now_ms, table, text_if};
+use crate::values;
+use api::v1;
+use client::control::{Rpc, request_id};
+use proto::text::format_date;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+#[derive(clap::Subcommand, Debug)]
+#[command(infer_subcommands = true)]
+pub enum Command {
+    Create(Create),
+    /// List the API tokens, without their secrets.
+    #[command(visible_alias = "ls", after_help = examples!("token list"))]
+    List,
+    /// Revoke an API token, and end the dashboard sessions that were opened with it.
+    #[command(visible_alias = "rm", after_help = examples!("token revoke prometheus"))]
+    Revoke {
+        /// Name of the token.
+        name: String,
+    },
+}
+
+impl Command {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        match self {
+            Command::Create(args) => args.run(context).await,
+            Command::List => list(context).await,
+            Command::Revoke { name } => {
+                let change = context.change(&format!("revoke token {name}"))?;
+                let request = v1::RevokeApiTokenRequest { name: name.clone(), request_id: request_id() };
+                change.send(request, Rpc::revoke_api_token).await?;
+                Ok(change.report(Output::message("token.revoke/1", format!("Revoked token {name}"))))
+            }
+        }
+    }
+}
+
+/// Create an API token, and print its secret.
+///
+/// The secret is generated here and is shown only once, because the cluster stores only its digest. Nothing else is
+/// written to standard output. To let a host join the cluster, use `cluster token` instead.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!(
+    "token create ann --role admin --ttl 90d",
+    "token create prometheus > /etc/prometheus/blockd.token",
+))]
+pub struct Create {
+    /// Name of the token. The event log shows it as the author of changes.
+    name: String,
+    /// The token's role: `read-only` can view everything and scrape metrics, and `admin` can also make changes,
+    /// such as deleting volumes.
+    #[arg(long, value_parser = ["admin", "read-only"], default_value = "read-only")]
+    role: String,
+    /// Time after which the token expires [default: never]
+    #[arg(long, value_name = "DURATION", value_parser = values::duration)]
+    ttl: Option<Duration>,
+    /// Revoke an existing token of this name. The new token does not inherit its role or its expiry.
+    #[arg(long)]
+    replace: bool,
+}
+
+impl Create {
+    async fn run(self, context: &Context) -> Result<Output> {
+        let Create { name, role, ttl, replace } = self;
+        let change = context.change(&format!("create token {name} with role {role}"))?;
+        let secret = pki::generate_api_token();
+        let hash = pki::api_token_hash(&secret).expect("a generated token is well-formed").0.to_vec();
+        let ttl_ms = ttl.map(values::millis);
+        let request =
+            v1::CreateApiTokenRequest { name, role, hash, ttl_ms, replace, request_id: request_id() };
+        let Some(token) = change.send(request, Rpc::create_api_token).await? else {
+            return Ok(change.preview());
+        };
+        if context.format == Format::Table {
+            let until = token.expires_ms.map(|expires| format!(", valid until {}", format_date(expires)));
+            let (name, role, until) = (&token.name, &token.role, until.unwrap_or_default());
+            eprintln!("Created token {name} with role {role}{until}. Its secret cannot be shown again.");
+        }
+        let mut json = to_json(&token);
+        json["token"] = secret.as_str().into();
+        Ok(Output::new("token.create/1", json, secret))
+    }
+}
+
+fn has_expired(token: &v1::ApiToken) -> bool {
+    token.expires_ms.is_some_and(|expires| expires <= now_ms())
+}
+
+fn to_json(token: &v1::ApiToken) -> Value {
+    json!({
+        "name": token.name, "role": token.role, "created_ms": token.created_ms, "expires_ms": token.expires_ms,
+        "expired": has_expired(token),
+    })
+}
+
+async fn list(context: &Context) -> Result<Output> {
+    let tokens = context.control()?.call(v1::ListApiTokensRequest {}, Rpc::list_api_tokens).await?.tokens;
+    let json = json!({"tokens": Value::from_iter(tokens.iter().map(to_json))});
+    let rows = tokens.into_iter().map(|token| {
+        let expires = token.expires_ms.map_or_else(|| "never".into(), format_date);
+        let expires = expires + &text_if(has_expired(&token), " (expired)");
+        [token.name, token.role, format_date(token.created_ms), expires]
+    });
+    Ok(Output::new("token.list/1", json, table(&["NAME", "ROLE", "CREATED", "EXPIRES"], rows)))
+}
