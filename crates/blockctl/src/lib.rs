@@ -12,10 +12,12 @@
 //! | `context` | the global options: which cluster to use, `--dry-run` and confirmation prompts |
 //! | `change` | requests that change the cluster, and their dry runs |
 //! | `output`, `progress`, `error` | formatting of results, progress and errors |
+//! | `watch` | `--watch`, which repeats a request and shows its results |
 //! | `values` | parsers for argument values |
 //! | `admin` | connections to a node's admin socket |
 //! | `host` | the commands that set up, check and reset the host that they run on |
 //! | `transfer` | `snapshot diff` and the `export` and `import` commands, which move data over NBD |
+//! | `doctor` | the examination of the cluster, its rules and the support bundle |
 //! | `catalog` | the explanation of every error code and health code |
 //! | [`dev`] | a development cluster of local processes |
 //! | [`load`] | a load generator that verifies its writes |
@@ -36,6 +38,7 @@ mod change;
 mod commands;
 mod context;
 pub mod dev;
+mod doctor;
 mod error;
 mod host;
 pub mod load;
@@ -45,6 +48,7 @@ mod progress;
 mod reference;
 mod transfer;
 mod values;
+mod watch;
 
 use clap::Parser;
 use commands::Cli;

@@ -146,6 +146,12 @@ pub fn now_ms() -> u64 {
     u64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Formats the time of day as `14:05:09 UTC`.
+pub fn time_of_day(unix_ms: u64) -> String {
+    let seconds = unix_ms / 1000;
+    format!("{:02}:{:02}:{:02} UTC", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60)
+}
+
 /// Formats a time in the past as `3m 20s ago`.
 pub fn ago(unix_ms: u64) -> String {
     format!("{} ago", approximate_duration(now_ms().saturating_sub(unix_ms) / 1000))

@@ -6,7 +6,7 @@ use crate::context::Context;
 use crate::error::{CliError, Result, exit};
 use crate::output::{Output, ago, approximate_duration, table, text_if};
 use crate::progress::Progress;
-use crate::values;
+use crate::{values, watch};
 use api::v1;
 use client::control::{Control, Rpc, RpcResult, request_id};
 use proto::text::{format_duration, format_size};
@@ -19,8 +19,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[command(infer_subcommands = true)]
 pub enum Command {
     /// List running and recently finished jobs.
-    #[command(visible_alias = "ls", after_help = examples!("job list"))]
-    List,
+    #[command(visible_alias = "ls", after_help = examples!("job list", "job list --watch"))]
+    List {
+        /// Keep running, and show each change. In JSON, each change is one line.
+        #[arg(long)]
+        watch: bool,
+    },
     /// Show a job's progress, and anything that blocks it.
     #[command(after_help = examples!("job show j3"))]
     Show {
@@ -51,7 +55,7 @@ pub enum Command {
 impl Command {
     pub async fn run(self, context: &Context) -> Result<Output> {
         match self {
-            Command::List => list(context).await,
+            Command::List { watch } => watch::show(context, watch, watch::INTERVAL, list).await,
             Command::Show { job } => {
                 let job = fetch(&context.control()?, parse_id(&job)?).await?;
                 Ok(Output::new("job.show/1", to_json(&job), summary(&job)))
@@ -165,8 +169,8 @@ fn to_json(job: &v1::Job) -> Value {
     })
 }
 
-async fn list(context: &Context) -> Result<Output> {
-    let jobs = context.control()?.call(v1::ListJobsRequest {}, Rpc::list_jobs).await?.jobs;
+async fn list(control: &Control) -> Result<Output> {
+    let jobs = control.call(v1::ListJobsRequest {}, Rpc::list_jobs).await?.jobs;
     let json = json!({"jobs": Value::from_iter(jobs.iter().map(to_json))});
     let rows = jobs.into_iter().map(|job| {
         let progress = progress_text(&job);

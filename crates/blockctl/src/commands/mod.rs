@@ -21,7 +21,7 @@ mod user;
 pub mod volume;
 
 use crate::context::Context;
-use crate::error::{CliError, Result};
+use crate::error::{CliError, INTERRUPTED, Result};
 use crate::output::Output;
 use clap::{CommandFactory, Parser, Subcommand};
 use serde_json::json;
@@ -75,6 +75,9 @@ pub enum Command {
     /// These API tokens cannot add a host to the cluster. `cluster token` creates the join tokens for that.
     #[command(subcommand, after_help = examples!("token create ann --role admin"))]
     Token(monitoring::token::Command),
+    Doctor(crate::doctor::Doctor),
+    Top(monitoring::top::Top),
+    Df(monitoring::df::Df),
     Dashboard(monitoring::dashboard::Dashboard),
     /// Post changes of the cluster's health to a chat service or another URL.
     #[command(subcommand, after_help = examples!("webhook set https://chat.example.com/hooks/abc"))]
@@ -106,6 +109,26 @@ pub enum Command {
 
 impl Command {
     pub fn run(self, context: &Context) -> Result<Output> {
+        let is_live = self.is_live(context);
+        match self.dispatch(context) {
+            Err(error) if is_live && error.code == INTERRUPTED => Ok(Output::default()),
+            result => result,
+        }
+    }
+
+    /// Returns whether the command runs until it is interrupted, which is then not a failure.
+    fn is_live(&self, context: &Context) -> bool {
+        match self {
+            Command::Cluster(cluster::Command::Status { watch })
+            | Command::Job(job::Command::List { watch }) => *watch,
+            Command::Volume(volume::Command::Metrics(args)) => args.watch,
+            Command::Events(args) => args.watch,
+            Command::Top(args) => args.is_live(context),
+            _ => false,
+        }
+    }
+
+    fn dispatch(self, context: &Context) -> Result<Output> {
         match self {
             Command::Cluster(command) => block_on(command.run(context)),
             Command::Node(command) => block_on(command.run(context)),
@@ -115,6 +138,9 @@ impl Command {
             Command::Policy(command) => block_on(command.run(context)),
             Command::User(command) => block_on(command.run(context)),
             Command::Token(command) => block_on(command.run(context)),
+            Command::Top(args) => block_on(args.run(context)),
+            Command::Doctor(args) => args.run(context),
+            Command::Df(args) => block_on(args.run(context)),
             Command::Dashboard(args) => block_on(args.run(context)),
             Command::Webhook(command) => block_on(command.run(context)),
             Command::Events(args) => block_on(args.run(context)),
@@ -141,7 +167,7 @@ pub fn runtime() -> Result<Runtime> {
 /// Runs an async handler until it finishes, or until SIGINT or SIGTERM arrives.
 ///
 /// A signal drops the handler's future instead of killing the process, so destructors can clean up.
-fn block_on(handler: impl Future<Output = Result<Output>>) -> Result<Output> {
+pub fn block_on<T>(handler: impl Future<Output = Result<T>>) -> Result<T> {
     runtime()?.block_on(async {
         let mut terminate =
             signal(SignalKind::terminate()).map_err(|e| CliError::io("signal handling", &e))?;

@@ -2,20 +2,23 @@
 
 mod access;
 mod backup;
+mod events;
 mod orphans;
 mod status;
 mod versions;
+
+pub use events::Events;
 
 use super::job;
 use crate::change::Change;
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
 use crate::host::enroll;
-use crate::output::{Output, ago, list, table};
+use crate::output::{Output, list, table};
 use crate::values;
 use api::v1;
 use client::control::{Rpc, request_id};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, json};
 use std::time::Duration;
 
 /// The time that the metads may take to find each other at new addresses and elect a leader.
@@ -58,8 +61,12 @@ pub enum Command {
         id: u64,
     },
     /// Show the cluster's health and capacity.
-    #[command(after_help = examples!("cluster status", "cluster status --format json"))]
-    Status,
+    #[command(after_help = examples!("cluster status", "cluster status --watch", "cluster status --format json"))]
+    Status {
+        /// Keep running, and show each change. In JSON, each change is one line.
+        #[arg(long)]
+        watch: bool,
+    },
     /// Show the release of every daemon, and the cluster's feature level.
     ///
     /// The level determines which formats and features are in use. It rises by itself when all daemons are up and
@@ -106,7 +113,7 @@ impl Command {
                 change.send(v1::RemoveMetadRequest { id, demote: false }, Rpc::remove_metad).await?;
                 Ok(change.report(Output::message("cluster.leave/1", format!("Removed metad {id}"))))
             }
-            Command::Status => status::run(context).await,
+            Command::Status { watch } => status::run(context, watch).await,
             Command::Versions => versions::run(context).await,
             Command::Balance => {
                 let change = context.change("balance replicas over the drives")?;
@@ -188,37 +195,5 @@ impl Config {
         let json: Map<_, _> = settings.iter().map(|s| (s.key.clone(), s.value.clone().into())).collect();
         let text = table(&["KEY", "VALUE"], settings.into_iter().map(|setting| [setting.key, setting.value]));
         Ok(Output::new("cluster.config/1", json!({"settings": json}), text))
-    }
-}
-
-/// Show the cluster's event log.
-#[derive(clap::Args, Debug)]
-#[command(after_help = examples!("events", "events --after 250 --limit 20"))]
-pub struct Events {
-    /// Show only events with a higher number than this.
-    #[arg(long, value_name = "NUMBER", default_value_t = 0)]
-    after: u64,
-    /// Show at most this many of the most recent events.
-    #[arg(long, value_name = "N", default_value_t = 100)]
-    limit: u32,
-}
-
-impl Events {
-    pub async fn run(self, context: &Context) -> Result<Output> {
-        let request = v1::ListEventsRequest { after: self.after, limit: self.limit };
-        let events = context.control()?.call(request, Rpc::list_events).await?.events;
-        let to_json = |event: &v1::Event| {
-            json!({
-                "number": event.number, "time_ms": event.time_ms, "severity": event.severity,
-                "kind": event.kind, "text": event.text,
-                "caller": Some(&event.caller).filter(|caller| !caller.is_empty()),
-            })
-        };
-        let json = json!({"events": Value::from_iter(events.iter().map(to_json))});
-        let row = |event: v1::Event| {
-            [event.number.to_string(), ago(event.time_ms), event.severity, event.caller, event.text]
-        };
-        let text = table(&["NUMBER", "TIME", "SEVERITY", "CALLER", "EVENT"], events.into_iter().map(row));
-        Ok(Output::new("events/1", json, text))
     }
 }

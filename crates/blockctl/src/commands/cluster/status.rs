@@ -1,24 +1,44 @@
 //! `blockctl cluster status`.
 
+use crate::commands::monitoring::df::usable_text;
 use crate::context::Context;
 use crate::error::Result;
 use crate::output::{Output, details, lasting, list, text_if};
+use crate::watch;
 use api::v1;
-use client::control::Rpc;
+use client::control::{Control, Rpc};
 use proto::text::format_size;
 use serde_json::{Value, json};
+use std::time::Duration;
 
-pub async fn run(context: &Context) -> Result<Output> {
-    let status = context.control()?.call(v1::StatusRequest {}, Rpc::status).await?;
-    let metad = status.metad.clone().unwrap_or_default();
-    Ok(Output::new("cluster.status/1", to_json(&status, &metad), to_text(&status, &metad)))
+/// How long to wait for the usable capacity. The status is shown without it after that, or if metad is too old.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub async fn run(context: &Context, watch: bool) -> Result<Output> {
+    watch::show(context, watch, watch::INTERVAL, fetch).await
+}
+
+async fn fetch(control: &Control) -> Result<Output> {
+    let status = control.call(v1::StatusRequest {}, Rpc::status).await?;
+    let sample = tokio::time::timeout(SAMPLE_TIMEOUT, control.call(v1::SampleRequest {}, Rpc::sample)).await;
+    let capacity = sample.ok().and_then(|sample| sample.ok()?.capacity);
+    let (metad, capacity) = (status.metad.clone().unwrap_or_default(), capacity.as_ref());
+    Ok(Output::new(
+        "cluster.status/1",
+        to_json(&status, &metad, capacity),
+        to_text(&status, &metad, capacity),
+    ))
 }
 
 fn health_name(health: v1::Health) -> &'static str {
     if health == v1::Health::Unspecified { "HEALTH_UNKNOWN" } else { health.as_str_name() }
 }
 
-fn to_text(status: &v1::ClusterStatus, metad: &v1::MetadInfo) -> String {
+fn to_text(
+    status: &v1::ClusterStatus,
+    metad: &v1::MetadInfo,
+    capacity: Option<&v1::CapacitySummary>,
+) -> String {
     // The first line is a summary that monitoring scripts can use alone.
     let mut summary = vec![health_name(status.health())];
     for check in &status.checks {
@@ -50,7 +70,8 @@ fn to_text(status: &v1::ClusterStatus, metad: &v1::MetadInfo) -> String {
         ("Standbys", hosts(false)),
         ("Nodes", format!("{} of {} up", status.nodes_up, status.nodes)),
         ("Drives", format!("{} of {} up", status.drives_up, status.drives)),
-        ("Usage", format!("{} of {}", format_size(status.used), format_size(status.capacity))),
+        ("Raw", format!("{} of {} used", format_size(status.used), format_size(status.capacity))),
+        ("Usable", capacity.map(usable_text).unwrap_or_default()),
         (
             "Volumes",
             format!("{volumes} ({unhealthy} unhealthy), {} provisioned", format_size(status.provisioned)),
@@ -60,7 +81,11 @@ fn to_text(status: &v1::ClusterStatus, metad: &v1::MetadInfo) -> String {
     format!("{text}\n{details}")
 }
 
-fn to_json(status: &v1::ClusterStatus, metad: &v1::MetadInfo) -> Value {
+fn to_json(
+    status: &v1::ClusterStatus,
+    metad: &v1::MetadInfo,
+    capacity: Option<&v1::CapacitySummary>,
+) -> Value {
     let checks = Value::from_iter(status.checks.iter().map(|check| {
         json!({
             "health": health_name(check.health()), "code": check.code, "text": check.text,
@@ -85,6 +110,8 @@ fn to_json(status: &v1::ClusterStatus, metad: &v1::MetadInfo) -> Value {
         "nodes": status.nodes, "nodes_up": status.nodes_up, "drives": status.drives,
         "drives_up": status.drives_up, "volumes": status.volumes, "volumes_unhealthy": status.volumes_unhealthy,
         "capacity_bytes": status.capacity, "used_bytes": status.used, "provisioned_bytes": status.provisioned,
+        "usable_bytes": capacity.map(|c| c.usable), "stored_bytes": capacity.map(|c| c.stored),
+        "usable_free_bytes": capacity.map(|c| c.usable_free),
         "resync": {"left_bytes": status.resync_left, "rate": status.resync_rate},
     })
 }

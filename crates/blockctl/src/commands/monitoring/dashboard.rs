@@ -11,7 +11,7 @@ use std::time::Duration;
 /// How long to wait for the leader's list of dashboards. The command works without it.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for one metad's own description, which it gives without any I/O.
-const METAD_TIMEOUT: Duration = Duration::from_millis(1500);
+const METAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 const LOGIN: &str = "\
 To log in, create a token:      blockctl token create NAME --role admin

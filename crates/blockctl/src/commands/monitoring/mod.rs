@@ -1,5 +1,9 @@
 //! The commands that show the cluster's load and capacity, and those that set up access for monitoring.
 
 pub mod dashboard;
+pub mod df;
+mod rates;
 pub mod token;
+pub mod top;
+pub mod volume;
 pub mod webhook;

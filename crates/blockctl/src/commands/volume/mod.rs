@@ -14,7 +14,7 @@ mod trash;
 mod verify;
 mod wait;
 
-pub use show::fetch;
+pub use show::{fetch, used_text};
 pub use wait::wait_for;
 
 use super::block_on;
@@ -32,6 +32,7 @@ pub enum Command {
     #[command(visible_alias = "ls")]
     List(show::List),
     Show(show::Show),
+    Metrics(super::monitoring::volume::Metrics),
     Wait(wait::Wait),
     Set(set::Set),
     Resize(resize::Resize),
@@ -67,6 +68,7 @@ impl Command {
             Command::Create(args) => block_on(args.run(context)),
             Command::List(args) => block_on(args.run(context)),
             Command::Show(args) => block_on(args.run(context)),
+            Command::Metrics(args) => block_on(args.run(context)),
             Command::Wait(args) => block_on(args.run(context)),
             Command::Set(args) => block_on(args.run(context)),
             Command::Resize(args) => block_on(args.run(context)),

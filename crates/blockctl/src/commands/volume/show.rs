@@ -17,6 +17,8 @@ use std::collections::BTreeMap;
 const SNAPSHOTS_SHOWN: usize = 8;
 
 /// List the volumes.
+///
+/// USED is the space that one replica of a volume and its snapshots occupies. It is an estimate that is a few seconds old.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("volume list", "volume list --trash"))]
 pub struct List {
@@ -40,13 +42,13 @@ impl List {
             json.push(json!({
                 "name": volume.name, "id": volume.id, "branch": volume.branch, "size_bytes": volume.size,
                 "copies": volume.copies, "state": volume.state, "unhealthy_chunks": volume.unhealthy_chunks,
-                "attached": node,
+                "attached": node, "used_bytes": volume.used,
             }));
             let (size, copies) = (format_size(volume.size), volume.copies.to_string());
-
-            rows.push([volume.name, size, copies, volume.state, node.unwrap_or_default()]);
+            let used = volume.used.map(format_size).unwrap_or_default();
+            rows.push([volume.name, size, used, copies, volume.state, node.unwrap_or_default()]);
         }
-        let text = table(&["NAME", "SIZE", "COPIES", "STATE", "ATTACHED"], rows);
+        let text = table(&["NAME", "SIZE", "USED", "COPIES", "STATE", "ATTACHED"], rows);
         Ok(Output::new("volume.list/1", json!({"volumes": json}), text))
     }
 }
@@ -93,6 +95,11 @@ impl NodeNames {
 pub async fn fetch(control: &Control, name: &str) -> Result<v1::Volume> {
     let request = v1::ShowVolumeRequest { name: name.into(), first_chunk: 0, chunk_limit: 0 };
     Ok(control.call(request, Rpc::show_volume).await?.volume.unwrap_or_default())
+}
+
+/// Describes the space that a volume occupies. The result is empty if no node has reported it.
+pub fn used_text(used: Option<u64>) -> String {
+    used.map(|bytes| format!("{} per replica, including snapshots", format_size(bytes))).unwrap_or_default()
 }
 
 fn session_state(session: &v1::Session) -> &'static str {
@@ -193,6 +200,7 @@ fn to_text(volume: &v1::Volume, names: &NodeNames) -> String {
                 format_size(volume.chunk_bytes)
             ),
         ),
+        ("Used", used_text(volume.used)),
         ("Replicas", replication_text(volume)),
         ("Attached", session("guest").unwrap_or_else(|| "no".into())),
         ("Migration", volume.migration.map(|m| migration_text(m, names)).unwrap_or_default()),
@@ -268,7 +276,7 @@ fn to_json(volume: &v1::Volume, chunks: &[v1::Chunk], names: &NodeNames) -> Valu
         "size_bytes": volume.size, "chunk_bytes": volume.chunk_bytes, "chunk_count": volume.chunks,
         "copies": volume.copies, "min_in_sync": volume.min_in_sync, "write_through": volume.write_through,
         "min_in_force": volume.min_in_force, "inherited_copies": volume.inherited_copies,
-        "copies_will_rise": volume.copies_will_rise,
+        "copies_will_rise": volume.copies_will_rise, "used_bytes": volume.used,
         "wait_when_degraded": volume.wait_when_degraded, "unhealthy_chunks": volume.unhealthy_chunks,
         "lowest_in_sync": volume.lowest_in_sync, "unhealthy_since_ms": volume.unhealthy_since_ms,
         "created_ms": volume.created_ms, "session": session, "migration": migration, "faults": faults,

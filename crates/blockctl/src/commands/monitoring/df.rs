@@ -1,0 +1,170 @@
+//! `blockctl df`. The leader computes the figures, and `docs/guides/capacity.md` explains them.
+
+use super::rates::{percent, size};
+use crate::context::Context;
+use crate::error::Result;
+use crate::output::{Output, count, details, table, text_if};
+use api::v1::{self, CapacitySummary};
+use client::control::Rpc;
+use proto::text::format_size;
+use serde_json::{Value, json};
+
+/// A forecast beyond this many days is shown without its number, which would suggest a precision that it lacks.
+const FORECAST_DAYS_MAX: f64 = 730.0;
+
+/// Show the raw and usable capacity, and when it will run out.
+///
+/// Raw figures count every copy of the data. Usable figures count one copy, as a guest sees it, and allow for the
+/// rule that copies must be on different nodes.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("df", "df --format json"))]
+pub struct Df {}
+
+impl Df {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let sample = context.control()?.call(v1::SampleRequest {}, Rpc::sample).await?;
+        let capacity = sample.capacity.unwrap_or_default();
+        let nodes = Vec::from_iter(sample.nodes.into_iter().filter_map(|sample| sample.node));
+        let mut json = to_json(&capacity);
+        json["nodes"] = Value::from_iter(nodes.iter().map(|node| {
+            json!({
+                "name": node.name, "zone": node.zone, "state": node_state(node), "drives": node.drives.len(),
+                "capacity_bytes": node.capacity, "used_bytes": node.used,
+            })
+        }));
+        let rows = nodes.iter().map(|node| {
+            let [capacity, used, free] =
+                [node.capacity, node.used, node.capacity.saturating_sub(node.used)].map(format_size);
+            let (state, drives) = (node_state(node).into(), node.drives.len().to_string());
+            [
+                node.name.clone(),
+                node.zone.clone(),
+                state,
+                drives,
+                capacity,
+                used,
+                free,
+                percent(node.used, node.capacity),
+            ]
+        });
+        let nodes = table(&["NODE", "ZONE", "STATE", "DRIVES", "RAW", "USED", "FREE", "USE%"], rows);
+        Ok(Output::new("df/1", json, format!("{}\n\n{nodes}", to_text(&capacity))))
+    }
+}
+
+/// Returns the state of a node in one word.
+pub(super) fn node_state(node: &v1::Node) -> &'static str {
+    match node {
+        v1::Node { up: false, .. } => "down",
+        v1::Node { draining: true, .. } => "draining",
+        v1::Node { maintenance_since_ms: Some(_), .. } => "maintenance",
+        _ => "up",
+    }
+}
+
+/// Formats an amount as `1 GiB of 4 GiB used (25%), 3 GiB free`.
+fn usage_text(used: u64, total: u64) -> String {
+    let share = text_if(total > 0, format!(" ({})", percent(used, total)));
+    let [used, free, total] = [used, total.saturating_sub(used), total].map(format_size);
+    format!("{used} of {total} used{share}, {free} free")
+}
+
+/// Describes the usable capacity. `cluster status` and `top` show the same text.
+pub fn usable_text(capacity: &CapacitySummary) -> String {
+    let copies = if capacity.copies == 1 { "1 copy".into() } else { format!("{} copies", capacity.copies) };
+    text_if(capacity.raw > 0, format!("{} with {copies}", usage_text(capacity.stored, capacity.usable)))
+}
+
+fn node_loss_text(capacity: &CapacitySummary) -> String {
+    let node = &capacity.critical_node;
+    match capacity.free_after_node_loss.map(|free| (free >= 0, format_size(free.unsigned_abs()))) {
+        Some((true, free)) => format!("{free} free after rebuilding the copies of {node}, the worst case"),
+        Some((false, missing)) => {
+            format!("{missing} too little to rebuild the copies of {node}; add drives to other nodes")
+        }
+        None if capacity.copies <= 1 => "the data is unavailable, because only one node has drives".into(),
+        None => {
+            format!("no rebuild, because that needs more than {} in service", count(capacity.copies, "node"))
+        }
+    }
+}
+
+fn forecast_text(capacity: &CapacitySummary) -> String {
+    let growth = size(capacity.growth_per_day());
+    match (capacity.growth_per_day, capacity.days_until_full) {
+        _ if capacity.usable_free == 0 => "full now; delete data or add drives".into(),
+        (None, _) => "none yet, because it needs an hour of history".into(),
+        (Some(..=-1.0), _) => format!("the data is shrinking by {growth} per day"),
+        (_, None) => "the data is not growing".into(),
+        (_, Some(..1.0)) => format!("full in less than a day at {growth} per day"),
+        (_, Some(FORECAST_DAYS_MAX..)) => format!("full in more than two years at {growth} per day"),
+        (_, Some(days)) => format!("full in {} at {growth} per day", count(days.floor(), "day")),
+    }
+}
+
+fn to_text(capacity: &CapacitySummary) -> String {
+    if capacity.raw == 0 {
+        return "The cluster has no drives. To add one, run: blockctl drive add PATH".into();
+    }
+    let share = format!(" ({} of the usable capacity)", percent(capacity.provisioned, capacity.usable));
+    details(&[
+        ("Raw", usage_text(capacity.raw_used, capacity.raw)),
+        ("Usable", usable_text(capacity)),
+        ("Provisioned", format_size(capacity.provisioned) + &text_if(capacity.usable > 0, share)),
+        ("If a node is lost", node_loss_text(capacity)),
+        ("Forecast", forecast_text(capacity)),
+    ])
+}
+
+/// Returns the JSON object for `capacity`.
+pub(super) fn to_json(capacity: &CapacitySummary) -> Value {
+    json!({
+        "raw_bytes": capacity.raw, "raw_used_bytes": capacity.raw_used, "copies": capacity.copies,
+        "usable_bytes": capacity.usable, "stored_bytes": capacity.stored, "usable_free_bytes": capacity.usable_free,
+        "provisioned_bytes": capacity.provisioned, "free_after_node_loss_bytes": capacity.free_after_node_loss,
+        "critical_node": Some(&capacity.critical_node).filter(|node| !node.is_empty()),
+        "growth_bytes_per_day": capacity.growth_per_day, "days_until_full": capacity.days_until_full,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_forecast_is_put_into_words() {
+        let forecast = |usable_free, growth_per_day, days_until_full| {
+            forecast_text(&CapacitySummary {
+                usable_free,
+                growth_per_day,
+                days_until_full,
+                ..Default::default()
+            })
+        };
+        assert!(forecast(1, None, None).contains("an hour of history"));
+        assert!(forecast(0, Some(0.0), None).starts_with("full now"));
+        assert_eq!(forecast(1, Some(0.0), None), "the data is not growing");
+        assert_eq!(forecast(1, Some(-2048.0), None), "the data is shrinking by 2 KiB per day");
+        assert_eq!(forecast(1, Some(2048.0), Some(1.9)), "full in 1 day at 2 KiB per day");
+        assert!(forecast(1, Some(2048.0), Some(0.2)).contains("less than a day"));
+        assert!(forecast(1, Some(2048.0), Some(1e9)).contains("more than two years"));
+    }
+
+    #[test]
+    fn a_shortfall_is_distinguished_from_too_few_nodes() {
+        let loss = |copies, free_after_node_loss| {
+            let critical_node = "n4".into();
+            node_loss_text(&CapacitySummary {
+                copies,
+                free_after_node_loss,
+                critical_node,
+                ..Default::default()
+            })
+        };
+        assert!(loss(3, Some(2048)).starts_with("2 KiB free after rebuilding the copies of n4"));
+        assert!(loss(3, Some(-2048)).starts_with("2 KiB too little"));
+        assert!(loss(3, None).contains("more than 3 nodes"));
+        assert!(loss(1, None).contains("unavailable"));
+        assert!(to_text(&CapacitySummary::default()).contains("no drives"));
+    }
+}

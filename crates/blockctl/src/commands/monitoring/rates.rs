@@ -1,0 +1,64 @@
+//! Formatting of rates and latencies.
+
+use api::v1::IoRates;
+use proto::text::format_size;
+use serde_json::{Value, json};
+
+/// Formats operations per second. A low rate keeps a decimal place, so that it differs from none.
+pub fn per_second(rate: f64) -> String {
+    if rate > 0.0 && rate < 9.95 { format!("{rate:.1}") } else { format!("{rate:.0}") }
+}
+
+/// Formats the magnitude of a number of bytes that is not a whole number.
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
+pub fn size(bytes: f64) -> String {
+    format_size(bytes.abs().round() as u64)
+}
+
+/// Formats bytes per second.
+pub fn throughput(bytes_per_second: f64) -> String {
+    format!("{}/s", size(bytes_per_second))
+}
+
+/// Formats a latency. The result is empty for 0, which means that there was no operation.
+pub fn latency(seconds: f64) -> String {
+    match seconds * 1000.0 {
+        ..=0.0 => String::new(),
+        ms @ ..9.995 => format!("{ms:.2} ms"),
+        ms @ ..99.95 => format!("{ms:.1} ms"),
+        ms @ ..999.5 => format!("{ms:.0} ms"),
+        _ => format!("{seconds:.1} s"),
+    }
+}
+
+/// Formats `part` as a percentage of `whole`. The result is empty if `whole` is 0.
+pub fn percent(part: u64, whole: u64) -> String {
+    (u128::from(part) * 100)
+        .checked_div(whole.into())
+        .map(|percent| format!("{percent}%"))
+        .unwrap_or_default()
+}
+
+/// Returns the JSON object for `io`.
+pub fn to_json(io: &IoRates) -> Value {
+    json!({
+        "read_iops": io.read_iops, "write_iops": io.write_iops, "flush_iops": io.flush_iops,
+        "read_bytes_per_second": io.read_bytes_per_second, "write_bytes_per_second": io.write_bytes_per_second,
+        "read_latency_seconds": io.read_latency_seconds, "write_latency_seconds": io.write_latency_seconds,
+        "flush_latency_seconds": io.flush_latency_seconds, "p99_latency_seconds": io.p99_latency_seconds,
+        "errors_per_second": io.errors_per_second,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn figures_keep_about_three_digits() {
+        let latencies = [0.0, 0.000_054, 0.009_999, 0.25, 0.999_9, 31.0].map(latency);
+        assert_eq!(latencies, ["", "0.05 ms", "10.0 ms", "250 ms", "1.0 s", "31.0 s"]);
+        assert_eq!([0.0, 0.5, 9.99, 12_345.6].map(per_second), ["0", "0.5", "10", "12346"]);
+        assert_eq!([percent(1, 0), percent(999, 1000), percent(u64::MAX, u64::MAX)], ["", "99%", "100%"]);
+    }
+}
