@@ -188,6 +188,11 @@ impl Attachments {
         self.local_sessions().map(|local| &local.session)
     }
 
+    /// Returns the branch of each session, and the name that its volume had when the session began.
+    pub fn session_names(&self) -> impl Iterator<Item = (BranchId, &str)> {
+        self.local_sessions().map(|local| (local.branch, local.name.as_str()))
+    }
+
     /// Describes the sessions for a heartbeat. A guest session without exports counts as closing already, so that
     /// metad delays the requests that it blocks instead of refusing them.
     pub fn heartbeat_statuses(&self, verifications: &Verifications) -> Vec<SessionStatus> {

@@ -369,6 +369,11 @@ impl Node {
         self.drives.all_mounted().filter_map(|drive| Some((drive.id()?, drive.store())))
     }
 
+    /// Returns the store of the drive with this id if the drive is serving.
+    pub fn serving_store(&self, drive: DriveId) -> Option<&Store> {
+        self.drives.serving_store(drive)
+    }
+
     /// Describes the attachments that are waiting for metad to grant a session.
     pub fn pending_attachments(&self) -> Vec<PendingAttachment> {
         self.attachments.pending()
@@ -382,6 +387,11 @@ impl Node {
     /// Describes the sessions as they are reported to metad in heartbeats.
     pub fn session_statuses(&self) -> Vec<SessionStatus> {
         self.attachments.sessions().map(Session::status).collect()
+    }
+
+    /// Returns the branch of each session, and the name that its volume had when the session began.
+    pub fn session_names(&self) -> impl Iterator<Item = (BranchId, &str)> {
+        self.attachments.session_names()
     }
 
     /// Returns the branch of the local or remote session that serves `export`.

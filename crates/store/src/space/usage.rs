@@ -102,6 +102,17 @@ impl Store {
         sizes
     }
 
+    /// Returns the branch and the allocated bytes of each replica that is not empty, in no particular order.
+    pub fn replica_sizes(&self) -> impl Iterator<Item = (BranchId, u64)> {
+        self.cx.disk.iter().flat_map(|disk| {
+            (0..disk.records.replica_index_end()).map(ReplicaIndex::new).filter_map(|index| {
+                let replica = disk.records.try_replica(index)?;
+                let bytes = u64::from(replica.index.physical_extents()) * EXTENT as u64;
+                (bytes > 0 && disk.records.is_live(index)).then_some((replica.record.branch, bytes))
+            })
+        })
+    }
+
     /// Adds a replica's extents to `counter`, starting at logical extent `from`.
     ///
     /// `budget` is reduced by the number of table entries examined. If it runs out, the result is the extent
