@@ -3,8 +3,8 @@
 //! The file holds only settings that are local to the node. Cluster-wide settings are stored in metad.
 //! Validation never touches a drive or a socket. `docs/reference/configuration.md` documents every key.
 
-use daemon::Address;
 use daemon::config::{self, ConfigError};
+use daemon::{Address, OptionalPort};
 use hex::FromHex;
 use proto::limits::NAME_MAX;
 use proto::{ClusterId, NodeId, Span};
@@ -36,7 +36,7 @@ pub struct Config {
     pub name: Option<String>,
     /// Failure domain that contains the node, such as a rack. Empty if there is none.
     pub zone: String,
-    /// Further host names and IP addresses for the certificate, by which NBD clients reach this node.
+    /// Further host names and IP addresses for the certificate, by which NBD clients and Prometheus reach this node.
     pub certificate_names: Vec<String>,
     /// Directory for the node's identity and other small state files.
     pub state_dir: PathBuf,
@@ -57,6 +57,8 @@ pub struct Config {
     pub admin_socket: PathBuf,
     /// Optional TCP listen address for `/metrics` and `/healthz`.
     pub admin_address: Option<Address>,
+    /// Listen address for `/metrics` over HTTPS, which needs an API token.
+    pub metrics_address: OptionalPort,
     /// Addresses of the metads, as `host:port`, in addition to those that the node has learned.
     pub metad: Vec<String>,
     /// File with further metad addresses. It is read again on SIGHUP and when a metad cannot be reached.
@@ -67,6 +69,8 @@ pub struct Config {
     pub drive_timeout_secs: u32,
     /// The rate at which each drive discards freed space, in MiB per second. 0 disables discards.
     pub discard_mib_per_sec: u32,
+    /// The file in which `blockd smart` stores the drives' health data.
+    pub drive_health_file: PathBuf,
     /// Log filter, such as `info` or `info,node=debug`.
     pub log: String,
     /// Output format of the log.
@@ -90,12 +94,14 @@ impl Default for Config {
             encrypt_replication: true,
             admin_socket: "/run/blockd/admin.sock".into(),
             admin_address: None,
+            metrics_address: OptionalPort::Auto,
             metad: Vec::new(),
             metad_file: None,
             drives: Vec::new(),
             // Twice the kernel's own timeout, so that a controller reset can succeed first.
             drive_timeout_secs: 60,
             discard_mib_per_sec: 256,
+            drive_health_file: "/var/lib/blockd-smart/health.json".into(),
             log: "info".into(),
             log_format: LogFormat::Logfmt,
         }
@@ -165,7 +171,8 @@ impl Config {
         config::check_log_filter(&self.log)?;
         let (state_dir, metad_file) =
             (base.join(self.state_dir), self.metad_file.map(|file| base.join(file)));
-        Ok(Config { state_dir, nbd_socket, admin_socket, metad_file, drives, ..self })
+        let drive_health_file = base.join(self.drive_health_file);
+        Ok(Config { state_dir, nbd_socket, admin_socket, metad_file, drives, drive_health_file, ..self })
     }
 }
 

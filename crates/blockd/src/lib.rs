@@ -12,7 +12,8 @@
 //! - The **handshake** thread ([`net::Handshaker`]) accepts, dials and authenticates TCP connections, and then hands
 //!   them to the shard.
 //! - The **control** thread ([`control`]) runs a tokio runtime for everything that may be slow: requests to
-//!   metad, the admin API, metrics and signals.
+//!   metad, the admin API and signals.
+//! - The **monitoring** thread ([`monitoring`]) serves the metrics over HTTPS, and tests the links and drives on request.
 //! - Short-lived threads find, open and lock drives ([`device`]) and then hand them to the shard.
 //! - One thread per drive executes its discards.
 //! - One thread per connected hypervisor handles its vhost-user messages ([`export::vhost_user`]).
@@ -20,17 +21,21 @@
 //! # Where to start reading
 //!
 //! [`startup::run`] assembles the daemon, and [`shard::Shard::run`] is its event loop. [`tools`] implements
-//! `blockd format`, `blockd inspect` and `blockd salvage`. Unsafe code is confined to [`ring`] and [`sys`].
+//! `blockd format`, `blockd inspect` and `blockd salvage`, and [`smart`] implements `blockd smart`. Unsafe code is
+//! confined to [`ring`] and [`sys`].
 #![warn(missing_docs)]
 
 pub mod clients;
 pub mod config;
 pub mod control;
+pub mod counters;
 pub mod device;
 pub mod export;
+pub mod monitoring;
 pub mod net;
 pub mod ring;
 pub mod shard;
+pub mod smart;
 pub mod startup;
 pub mod state_dir;
 pub mod sys;

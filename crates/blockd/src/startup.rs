@@ -13,6 +13,7 @@ use crate::control::metad_client::{CallError, MetadClient};
 use crate::control::search::Search;
 use crate::control::thread::{self, Setup};
 use crate::export::nbd::Limits;
+use crate::monitoring::{self, METRICS_PORT};
 use crate::net::{Handshaker, listener};
 use crate::ring::Ring;
 use crate::shard::machine::StateMachine;
@@ -22,8 +23,8 @@ use crate::state_dir::{Identity, StateDir, boot_id};
 use crate::sys;
 use anyhow::{Context, bail};
 use api::v1::RegisterRequest;
-use daemon::Address;
 use daemon::logging::FilterHandle;
+use daemon::{Address, OptionalPort};
 use node::NodeParams;
 use pki::{Credential, Subject};
 use proto::{DriveId, ProcessNumber};
@@ -78,14 +79,7 @@ pub fn run<C: StateMachine>(
     let (identity, request, metad) = identify(config, &mut state, &runtime, request, &hosts)?;
     let state = Arc::new(state);
     let listeners = bind_listeners(config, &state, inherited_nbd)?;
-    tracing::info!(
-        version = crate::VERSION,
-        node_id = identity.node.0,
-        cluster = format_cluster(identity.cluster),
-        process = state.process.0,
-        data_address = %data.address,
-        "blockd starting"
-    );
+    log_start(&identity, &state, &data.address);
     let (mailbox, wake) = Mailbox::new().context("cannot create an eventfd")?;
     let to_shard = mailbox.sender();
     let member = Arc::new(Member::new(metad, request, state.clone(), to_shard.clone()));
@@ -99,6 +93,7 @@ pub fn run<C: StateMachine>(
         seed: daemon::random_u64().context("cannot get random bytes from the kernel")?,
     });
     let nbd_address = nbd_address(config, &listeners, &data.address)?;
+    let monitoring = prepare_monitoring(config, &state, &data)?;
     let (tls, encrypt) = (member.metad.tls().clone(), config.encrypt_replication);
     let handshaker = Handshaker::start(tls, encrypt, data.listener, listeners.nbd_port, to_shard.clone())
         .context("cannot start the handshake thread")?;
@@ -123,6 +118,7 @@ pub fn run<C: StateMachine>(
         vhost_user: state.vhost_user_sockets()?,
         admin_socket: listeners.admin,
         admin_port: listeners.admin_port,
+        monitoring,
         log,
         config: config_path,
     };
@@ -134,6 +130,17 @@ pub fn run<C: StateMachine>(
         member.report_stopped(&control);
     }
     Ok(outcome)
+}
+
+fn log_start(identity: &Identity, state: &StateDir, data_address: &Address) {
+    tracing::info!(
+        version = crate::VERSION,
+        node_id = identity.node.0,
+        cluster = format_cluster(identity.cluster),
+        process = state.process.0,
+        %data_address,
+        "blockd starting"
+    );
 }
 
 /// Gives the shard its settings, and what earlier processes have stored for it.
@@ -220,6 +227,51 @@ fn bind_listeners(
         admin_port: port("admin.addr", config.admin_address.as_ref())
             .map_err(|e: anyhow::Error| e.context("cannot listen on admin_address"))?,
     })
+}
+
+fn prepare_monitoring(
+    config: &Config,
+    state: &StateDir,
+    data: &DataListener,
+) -> anyhow::Result<monitoring::Setup> {
+    Ok(monitoring::Setup {
+        metrics_port: bind_metrics(config, state, &data.address)
+            .context("cannot listen on metrics_address")?,
+        data_address: data.listener.local_addr().context("cannot read the address of data_address")?,
+        drive_health_file: config.drive_health_file.clone(),
+    })
+}
+
+/// Binds `metrics_address`, and returns the address at which clients reach it. If the port was not configured and is
+/// taken, the node runs without it, because an upgrade must not keep it from starting.
+fn bind_metrics(
+    config: &Config,
+    state: &StateDir,
+    data_address: &Address,
+) -> anyhow::Result<Option<(TcpListener, String)>> {
+    let Some(address) = config.metrics_address.address(&config.data_address, METRICS_PORT) else {
+        return Ok(None);
+    };
+    let is_automatic = config.metrics_address == OptionalPort::Auto;
+    // `bind_port` would wait for a port that is in use, while the guests wait for blockd.
+    let bound = if is_automatic && address.port() != 0 {
+        address.resolve().and_then(TcpListener::bind).map_err(anyhow::Error::from)
+    } else {
+        bind_port(state, "metrics.addr", &address).map(|(listener, _)| listener)
+    };
+    match bound {
+        Ok(listener) => {
+            let host = if address.is_wildcard() { data_address } else { &address };
+            let advertised = host.with_port(listener.local_addr()?.port()).to_string();
+            Ok(Some((listener, advertised)))
+        }
+        Err(error) if is_automatic => {
+            let error = format!("{error:#}");
+            tracing::warn!(%address, error, "metrics are not served over HTTPS; set metrics_address to a free port");
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Returns the address at which remote NBD clients reach the node, or an empty string. A wildcard is replaced with the

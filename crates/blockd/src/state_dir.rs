@@ -48,7 +48,7 @@ pub enum StateError {
 }
 
 /// File that lists the node's drives. Each line has a drive's id, a space and its last path.
-const DRIVES: &str = "drives";
+pub(crate) const DRIVES: &str = "drives";
 /// File that lists the configured paths at which a drive of this node has been found, one per line.
 const RESOLVED_PATHS: &str = "resolved-paths";
 /// File that lists the last known addresses of the metads, one per line.
@@ -285,15 +285,11 @@ impl StateDir {
     /// # Errors
     /// Fails on an I/O error, or if the list is corrupt.
     pub fn drives(&self) -> Result<BTreeMap<DriveId, PathBuf>, StateError> {
-        let parse = |line: &str| {
-            let (id, path) = line.split_once(' ')?;
-            Some((DriveId(u64::from_str_radix(id, 16).ok()?), path.into()))
-        };
         let damaged = |line: &str| StateError::Damaged {
             path: self.path.join(DRIVES),
             detail: format!("\"{line}\" is not a drive id and a path"),
         };
-        self.list(DRIVES)?.iter().map(|line| parse(line).ok_or_else(|| damaged(line))).collect()
+        self.list(DRIVES)?.iter().map(|line| parse_drive(line).ok_or_else(|| damaged(line))).collect()
     }
 
     /// Adds a drive to the list that is mounted at startup, or updates its path.
@@ -392,6 +388,12 @@ impl StateDir {
         }
         self.write(name, &list.iter().map(|d| format!("{d}\n")).collect::<String>())
     }
+}
+
+/// Parses a line of the file [`DRIVES`].
+pub(crate) fn parse_drive(line: &str) -> Option<(DriveId, PathBuf)> {
+    let (id, path) = line.split_once(' ')?;
+    Some((DriveId(u64::from_str_radix(id, 16).ok()?), path.into()))
 }
 
 /// Environment variable that overrides the boot id with 32 hexadecimal digits. Tests change it to simulate a

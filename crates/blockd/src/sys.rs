@@ -9,6 +9,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
 
 /// Returns the time on `CLOCK_BOOTTIME`. That clock keeps running during suspend, so a suspend cannot extend
 /// a lease.
@@ -67,30 +68,73 @@ fn set(fd: &impl AsFd, level: libc::c_int, option: libc::c_int, value: libc::c_i
     if r == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Reads a socket-level option.
+/// Reads a socket option.
 ///
 /// # Safety
 /// Every bit pattern must be a valid `T`.
-unsafe fn socket_option<T>(fd: &impl AsFd, option: libc::c_int, mut value: T) -> io::Result<T> {
+unsafe fn socket_option<T>(
+    fd: &impl AsFd,
+    level: libc::c_int,
+    option: libc::c_int,
+    mut value: T,
+) -> io::Result<T> {
     let mut len = libc::socklen_t::try_from(size_of::<T>()).expect("a small constant");
     let fd = fd.as_fd().as_raw_fd();
     // SAFETY: `value` is valid for writes of `len` bytes, and the borrow keeps the descriptor open.
-    let r = unsafe { libc::getsockopt(fd, libc::SOL_SOCKET, option, (&raw mut value).cast(), &raw mut len) };
+    let r = unsafe { libc::getsockopt(fd, level, option, (&raw mut value).cast(), &raw mut len) };
     if r == 0 { Ok(value) } else { Err(io::Error::last_os_error()) }
+}
+
+/// What the kernel knows about a TCP connection.
+pub struct TcpInfo {
+    /// The payload of a full outgoing packet, in bytes.
+    pub segment_size: u32,
+    /// The shortest round trip of the last five minutes (`net.ipv4.tcp_min_rtt_wlen`), if there was one. The smoothed
+    /// value is of no use, because it includes the up to 40 ms for which the peer delays its acknowledgements.
+    pub round_trip: Option<Duration>,
+}
+
+/// Returns the state of a connected TCP socket.
+pub fn tcp_info(socket: &impl AsFd) -> io::Result<TcpInfo> {
+    /// The offsets of `tcpi_snd_mss` and `tcpi_min_rtt` in `struct tcp_info` of `linux/tcp.h`, in words. glibc's
+    /// definition ends before the latter.
+    const SEGMENT_SIZE: usize = 4;
+    const MIN_ROUND_TRIP: usize = 37;
+    // SAFETY: the value consists of integers.
+    let info =
+        unsafe { socket_option(socket, libc::IPPROTO_TCP, libc::TCP_INFO, [u32::MAX; MIN_ROUND_TRIP + 1]) }?;
+    let micros = Some(info[MIN_ROUND_TRIP]).filter(|micros| *micros != u32::MAX);
+    let round_trip = micros.map(|micros| Duration::from_micros(micros.into()));
+    Ok(TcpInfo { segment_size: info[SEGMENT_SIZE], round_trip })
+}
+
+/// Limits the payload of the packets in both directions of a TCP connection. Call it before connecting.
+pub fn limit_segment_size(socket: &impl AsFd, bytes: u16) -> io::Result<()> {
+    set(socket, libc::IPPROTO_TCP, libc::TCP_MAXSEG, bytes.into())
+}
+
+/// Returns the MTU of the route that a connected socket uses, in bytes.
+pub fn path_mtu(socket: &impl AsFd, is_ipv6: bool) -> io::Result<u32> {
+    let (level, option) =
+        if is_ipv6 { (libc::IPPROTO_IPV6, libc::IPV6_MTU) } else { (libc::IPPROTO_IP, libc::IP_MTU) };
+    // SAFETY: the value is an integer.
+    unsafe { socket_option(socket, level, option, 0_u32) }
 }
 
 /// Returns the process id and user id of the peer of a Unix socket. The process id is 0 if the peer is outside this
 /// process's pid namespace.
 pub fn peer_credentials(socket: &impl AsFd) -> io::Result<(u32, u32)> {
     // SAFETY: `ucred` consists of integers.
-    let peer = unsafe { socket_option(socket, libc::SO_PEERCRED, libc::ucred { pid: 0, uid: 0, gid: 0 }) }?;
+    let peer = unsafe {
+        socket_option(socket, libc::SOL_SOCKET, libc::SO_PEERCRED, libc::ucred { pid: 0, uid: 0, gid: 0 })
+    }?;
     Ok((peer.pid.cast_unsigned(), peer.uid))
 }
 
 /// Returns the inode number of a pidfd for the peer of a Unix socket. This needs Linux 6.5.
 pub fn peer_pidfd_inode(socket: &impl AsFd) -> io::Result<u64> {
     // SAFETY: the value is an integer.
-    let fd: libc::c_int = unsafe { socket_option(socket, libc::SO_PEERPIDFD, -1) }?;
+    let fd: libc::c_int = unsafe { socket_option(socket, libc::SOL_SOCKET, libc::SO_PEERPIDFD, -1) }?;
     // SAFETY: the kernel has just created the descriptor, and it has no other owner.
     Ok(unsafe { File::from_raw_fd(fd) }.metadata()?.ino())
 }

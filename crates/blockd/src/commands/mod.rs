@@ -3,6 +3,7 @@
 mod format;
 mod inspect;
 mod salvage;
+mod smart;
 
 use std::process::ExitCode;
 
@@ -11,6 +12,7 @@ pub enum Command {
     Format(format::Arguments),
     Inspect(inspect::Arguments),
     Salvage(salvage::Arguments),
+    Smart(smart::Arguments),
 }
 
 impl Command {
@@ -19,6 +21,7 @@ impl Command {
             Command::Format(arguments) => format::run(arguments),
             Command::Inspect(arguments) => inspect::run(arguments),
             Command::Salvage(arguments) => salvage::run(arguments),
+            Command::Smart(arguments) => smart::run(arguments),
         }
     }
 }

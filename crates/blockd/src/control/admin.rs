@@ -3,10 +3,12 @@
 //! The handlers hold no state. They combine a status snapshot from the shard with the cluster information
 //! that [`Member`] has cached.
 
+use super::health::SHARD_UNRESPONSIVE;
 use super::member::Member;
 use super::mount::{self, MountError};
 use super::refusal::refusal;
-use super::{Status, ToShard, health, metrics};
+use super::{Status, ToShard, health};
+use crate::monitoring::metrics;
 use crate::tools::format;
 use api::v1::blockd_admin_server::{BlockdAdmin, BlockdAdminServer};
 use api::v1::{
@@ -15,7 +17,6 @@ use api::v1::{
     SessionState, ShutdownRequest, ShutdownResponse,
 };
 use axum::http::StatusCode;
-use axum::response::IntoResponse;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
@@ -46,7 +47,7 @@ struct Admin {
 pub fn pages(member: &Arc<Member>) -> Routes {
     let (for_metrics, for_health) = (member.clone(), member.clone());
     let pages = axum::Router::new()
-        .route("/metrics", axum::routing::get(move || async move { metrics_page(&for_metrics).await }))
+        .route("/metrics", axum::routing::get(move || async move { metrics::respond(&for_metrics).await }))
         .route("/healthz", axum::routing::get(move || async move { health_page(&for_health).await }));
     Routes::from(pages)
 }
@@ -58,15 +59,6 @@ pub fn routes(member: &Arc<Member>, info: &Arc<NodeInfo>) -> Routes {
 }
 
 type Page = (StatusCode, String);
-
-const SHARD_UNRESPONSIVE: &str = "the event loop is not responding";
-
-async fn metrics_page(member: &Member) -> Result<impl IntoResponse + use<>, Page> {
-    let unresponsive = || (StatusCode::SERVICE_UNAVAILABLE, format!("{SHARD_UNRESPONSIVE}\n"));
-    let status = member.shard_status().await.ok_or_else(unresponsive)?;
-    let page = metrics::render(&status, &health::drives(member, &status), &member.snapshot());
-    Ok((daemon::metrics::CONTENT_TYPE, page))
-}
 
 /// Responds with 200 if the shard is responsive and there are no problems, and otherwise with 503 and one
 /// line per problem.

@@ -10,6 +10,7 @@ use crate::state_dir::StateDir;
 use anyhow::{Context, bail};
 use api::enroll::{CREDENTIAL_FILE, KEY_FILE, RENEW_INTERVAL, UNREACHABLE};
 use api::v1::{Certificates, EnrollRequest, RegisterRequest, RenewRequest};
+use daemon::OptionalPort;
 use pki::{Credential, Key, Tls, Token};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -20,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between warnings while the node waits to be enrolled.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The names for the certificate that cannot change while blockd runs. Only NBD clients check them.
+/// The names for the certificate that cannot change while blockd runs. Only NBD and HTTPS clients check them.
 #[derive(Clone)]
 pub struct Hosts(Vec<String>);
 
@@ -28,8 +29,10 @@ impl Hosts {
     /// Collects the names from the configuration and from the node's registration.
     #[must_use]
     pub fn new(config: &Config, registration: &RegisterRequest) -> Hosts {
-        let addresses =
-            config.nbd_tcp.iter().map(ToString::to_string).chain([registration.data_address.clone()]);
+        let metrics =
+            if let OptionalPort::At(address) = &config.metrics_address { Some(address) } else { None };
+        let addresses = config.nbd_tcp.iter().chain(metrics).map(ToString::to_string);
+        let addresses = addresses.chain([registration.data_address.clone()]);
         let hosts = addresses.filter_map(|a| Some(a.rsplit_once(':')?.0.trim_matches(['[', ']']).to_owned()));
         let hosts = hosts.filter(|host| host != "0.0.0.0" && host != "::");
         Hosts(hosts.chain([registration.name.clone()]).chain(config.certificate_names.clone()).collect())

@@ -6,6 +6,8 @@
 use super::Status;
 use super::member::Member;
 use super::search::RETRY_INTERVAL;
+use crate::counters::IoCounters;
+use crate::export::statistics::volume_name;
 use crate::shard::drives::DriveCounts;
 use crate::sys;
 use crate::tools::format::remedy;
@@ -16,6 +18,9 @@ use std::time::Duration;
 
 /// An attachment that has waited for less than this is normal and is not reported.
 const ATTACH_GRACE_PERIOD: Duration = Duration::from_secs(2);
+
+/// The problem of a node whose shard does not respond to a query.
+pub const SHARD_UNRESPONSIVE: &str = "the event loop is not responding";
 
 /// Returns the time that has passed since `since` on the shard's clock.
 #[must_use]
@@ -41,6 +46,7 @@ pub struct DriveReport {
     /// Time since the drive entered this state.
     pub state_age: Duration,
     pub counts: DriveCounts,
+    pub completed: IoCounters,
     pub journal: node::JournalUsage,
     pub corruption: node::CorruptionCounters,
 }
@@ -69,6 +75,7 @@ pub fn drives(member: &Member, status: &Status) -> Vec<DriveReport> {
             reason: reason(&drive.state),
             state_age: drive.since.map_or(Duration::ZERO, |t| Duration::from_nanos(ago(t).0)),
             counts: drive.counts,
+            completed: drive.completed,
             journal: drive.journal,
             corruption: drive.corruption,
         })
@@ -86,6 +93,7 @@ pub fn drives(member: &Member, status: &Status) -> Vec<DriveReport> {
             ),
             state_age: missing.since.elapsed(),
             counts: DriveCounts::default(),
+            completed: IoCounters::default(),
             journal: node::JournalUsage::default(),
             corruption: node::CorruptionCounters::default(),
         });
@@ -142,16 +150,17 @@ pub fn problems(member: &Member, status: &Status) -> Vec<String> {
     });
     let snapshot = member.snapshot();
     let blocked = snapshot.sessions.iter().filter_map(|session| {
-        session
-            .waiting
-            .as_ref()
-            .map(|reason| format!("I/O on branch {} is blocked: {reason}", session.branch.0))
+        let reason = session.waiting.as_ref()?;
+        Some(match status.session_names.get(&session.branch) {
+            Some(volume) => format!("I/O on volume {volume} is blocked: {reason}"),
+            None => format!("I/O on branch {} is blocked: {reason}", session.branch.0),
+        })
     });
     let stalled = snapshot.stalls.iter().map(|stall| {
         let age = format_age(Duration::from_nanos(stall.waited.0));
         format!(
             "I/O on volume {} has been stalled for {age}; blockctl cluster status gives the cause",
-            stall.volume
+            volume_name(&stall.volume)
         )
     });
     let attaching = status

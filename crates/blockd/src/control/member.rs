@@ -6,10 +6,10 @@
 use super::change_bases::resolve_bases;
 use super::metad_client::{CallError, MetadClient};
 use super::mount::Mounts;
-use super::{ToControl, ToShard};
+use super::{Reply, ToControl, ToShard};
 use crate::shard::mailbox::Sender;
 use crate::state_dir::{StateDir, StateError};
-use api::v1::{RegisterDrive, RegisterRequest, WatchRequest};
+use api::v1::{DeviceHealth, RegisterDrive, RegisterRequest, WatchRequest};
 use proto::control::health::Stall;
 use proto::control::{
     DriveStatus, MetaRefusal, MetaRequest, MetaResponse, NodeSummary, SessionStatus, WatchUpdate,
@@ -32,6 +32,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A shutdown is reported only if metad has responded within this time.
 const METAD_ALIVE_WITHIN: Duration = Duration::from_secs(2);
 
+/// How long a query waits for the shard.
+pub const SHARD_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// A copy of the latest heartbeat and node list, cached for the admin API.
 #[derive(Clone, Default)]
 pub struct ClusterSnapshot {
@@ -45,6 +48,8 @@ pub struct ClusterSnapshot {
     pub reaches: Vec<NodeId>,
     /// All nodes of the cluster, from the watch stream.
     pub nodes: Vec<NodeSummary>,
+    /// The devices' own health data, for the drives that have any.
+    pub health: BTreeMap<DriveId, DeviceHealth>,
     /// Why metad refused the latest registration, if it did.
     pub refused: Option<String>,
 }
@@ -117,6 +122,16 @@ impl Member {
     #[must_use]
     pub fn snapshot(&self) -> ClusterSnapshot {
         locked(&self.snapshot).clone()
+    }
+
+    /// Replaces the health data in the snapshot.
+    pub fn set_drive_health(&self, health: BTreeMap<DriveId, DeviceHealth>) {
+        locked(&self.snapshot).health = health;
+    }
+
+    /// Waits until metad has accepted a registration.
+    pub async fn wait_until_registered(&self) {
+        let _ = self.registered.subscribe().wait_for(Option::is_some).await;
     }
 
     /// Queues a drive for registration. Requests to metad wait until it is registered.
@@ -229,8 +244,7 @@ impl Member {
     /// learns `nbd_address` from the request.
     pub async fn watch_loop(self: Arc<Self>, nbd_address: String) {
         // Registration checks the feature level. Before that, the updates might not be decodable.
-        let mut registered = self.registered.subscribe();
-        let _ = registered.wait_for(Option::is_some).await;
+        self.wait_until_registered().await;
         loop {
             let request =
                 WatchRequest { node: self.node.0, process: self.process.0, nbd_address: nbd_address.clone() };
@@ -362,10 +376,15 @@ impl Member {
     /// Requests a status snapshot from the shard. Returns `None` if the shard does not respond within two
     /// seconds.
     pub async fn shard_status(&self) -> Option<super::Status> {
+        self.ask_shard(ToShard::Status).await
+    }
+
+    /// Sends the shard the message that `query` builds. Returns `None` if it does not respond within two seconds.
+    pub async fn ask_shard<T: Send + 'static>(&self, query: impl FnOnce(Reply<T>) -> ToShard) -> Option<T> {
         let (tx, rx) = tokio::sync::oneshot::channel();
         // Sending fails only if the caller has stopped waiting.
-        self.shard.send(ToShard::Status(Box::new(move |s| drop(tx.send(s)))));
-        tokio::time::timeout(Duration::from_secs(2), rx).await.ok()?.ok()
+        self.shard.send(query(Box::new(move |response| drop(tx.send(response)))));
+        tokio::time::timeout(SHARD_TIMEOUT, rx).await.ok()?.ok()
     }
 
     /// Returns the sender for messages to the shard.

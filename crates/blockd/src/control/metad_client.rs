@@ -8,11 +8,11 @@ use api::error::root_cause;
 use api::tls::Security;
 use api::v1::enrollment_service_client::EnrollmentServiceClient;
 use api::v1::node_service_client::NodeServiceClient;
+use api::v1::{self, RenewRequest, RenewResponse};
 use api::v1::{
     DriveIds, ErrorDetail, NodeRequest, RegisterRequest, RegisterResponse, WatchEvent, WatchRequest,
 };
-use api::v1::{RenewRequest, RenewResponse};
-use pki::Tls;
+use pki::{Fingerprint, Tls};
 use proto::control::{MetaRequest, MetaResponse};
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -25,6 +25,9 @@ use tonic::{Code, Status, Streaming};
 const KEEPALIVE: Duration = Duration::from_secs(2);
 /// Delay before trying the next address after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// The time limit of a call for monitoring.
+const MONITORING_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The known metad addresses and their connections.
 struct Directory {
@@ -339,6 +342,43 @@ impl MetadClient {
     }
 }
 
+/// The calls for monitoring. Each returns `None` after any failure, including that of a leader whose release lacks it.
+impl MetadClient {
+    /// Makes one attempt with the presumed leader. Finding the leader is left to the heartbeats, which a slow or
+    /// unsupported call here must not send elsewhere.
+    async fn try_leader<A>(
+        &self,
+        call: impl AsyncFnOnce(NodeServiceClient<Channel>) -> Result<tonic::Response<A>, Status>,
+    ) -> Option<A> {
+        let (metad, channel) = self.current_channel()?;
+        let response = tokio::time::timeout(MONITORING_TIMEOUT, call(node_service(channel))).await.ok()?;
+        let log =
+            |status: &Status| tracing::debug!(metad, status = status.message(), "a monitoring call failed");
+        response.inspect_err(log).ok().map(tonic::Response::into_inner)
+    }
+
+    /// Delivers the node's measurements.
+    pub async fn report(&self, report: v1::NodeReport) -> Option<v1::ReportResponse> {
+        self.try_leader(async move |mut leader| leader.report(report).await).await
+    }
+
+    /// Opens the leader's stream of orders for examinations.
+    pub async fn examinations(&self) -> Option<Streaming<v1::ExaminationOrder>> {
+        self.try_leader(async |mut leader| leader.examinations(v1::ExaminationsRequest {}).await).await
+    }
+
+    /// Delivers the result of an examination.
+    pub async fn examined(&self, result: v1::NodeExamination) -> Option<v1::Done> {
+        self.try_leader(async move |mut leader| leader.examined(result).await).await
+    }
+
+    /// Looks up the API token with this digest.
+    pub async fn check_api_token(&self, hash: Fingerprint) -> Option<v1::CheckApiTokenResponse> {
+        let request = v1::CheckApiTokenRequest { hash: hash.0.to_vec() };
+        self.try_leader(async move |mut leader| leader.check_api_token(request).await).await
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -405,6 +445,13 @@ mod tests {
             "{}",
             client.describe_attempts()
         );
+    }
+
+    #[tokio::test]
+    async fn a_failed_report_does_not_change_the_presumed_leader() {
+        let client = new_client(vec!["127.0.0.1:1".into(), "127.0.0.1:2".into()], None);
+        assert_eq!(client.report(v1::NodeReport::default()).await, None);
+        assert_eq!(current(&client), "127.0.0.1:1");
     }
 
     #[test]

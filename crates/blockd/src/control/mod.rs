@@ -8,10 +8,9 @@ pub mod admin;
 mod change_bases;
 mod devices;
 pub mod enrollment;
-mod health;
+pub(crate) mod health;
 pub mod member;
 pub mod metad_client;
-mod metrics;
 pub mod mount;
 mod refusal;
 pub mod search;
@@ -19,15 +18,17 @@ pub mod sockets;
 pub mod thread;
 mod upkeep;
 
+use crate::counters::{IoCounters, Kind, Totals};
 use crate::device::Drive;
 use crate::export::Call;
-use crate::export::latency::Latencies;
 use crate::export::nbd::ConnId;
-use crate::net::{NbdClient, Socket};
+use crate::export::statistics::Series;
+use crate::net::{NbdClient, PeerTraffic, Socket};
 use crate::shard::drives::DriveCounts;
 use node::{DriveState, LinkId, PendingAttachment};
 use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
 use proto::{BranchId, DriveId, Generation, MountId, NodeId, Time};
+use std::collections::BTreeMap;
 use store::event::Failure;
 use store::{IoId, IoResult};
 
@@ -52,6 +53,9 @@ pub struct ChangeBases {
 
 /// A callback that receives the result of mounting a drive.
 pub type MountCallback = Box<dyn FnOnce(Result<DriveId, Failure>) + Send>;
+
+/// A callback with which the shard responds to a query.
+pub type Reply<T> = Box<dyn FnOnce(T) + Send>;
 
 /// A message from the shard to the control thread.
 #[derive(Debug)]
@@ -172,7 +176,9 @@ pub enum ToShard {
     /// Run a function on the exports.
     Exports(Call),
     /// Call the function with a status snapshot.
-    Status(Box<dyn FnOnce(Status) + Send>),
+    Status(Reply<Status>),
+    /// Call the function with the branch and the bytes of each replica on a drive, or `None` if that is not serving.
+    ReplicaSizes(DriveId, Reply<Option<Vec<(BranchId, u64)>>>),
     /// Shut down cleanly: drain, flush, close the drives and leave the event loop.
     Stop,
 }
@@ -180,18 +186,24 @@ pub enum ToShard {
 /// A snapshot of the shard's state and counters, for the admin API and the metrics.
 #[derive(Clone, Default, Debug)]
 pub struct Status {
+    /// When the snapshot was taken, on the shard's clock.
+    pub now: Time,
     /// The drives that were handed to the shard.
     pub drives: Vec<DriveStatus>,
     /// The volumes that clients have open or are opening.
     pub exports: Vec<ExportStatus>,
+    /// The statistics of the volumes that clients have open, or had recently.
+    pub volumes: Vec<Series>,
+    /// The names of the volumes that have a session on this node.
+    pub session_names: BTreeMap<BranchId, String>,
     /// Attachments for which metad has not granted a session yet.
     pub attaching: Vec<PendingAttachment>,
     /// Number of NBD connections.
     pub clients: usize,
     /// NBD connections that were rejected or dropped because of a limit, since startup.
     pub rejected: u64,
-    /// Latency histograms of guest requests.
-    pub latencies: Latencies,
+    /// The completed guest requests of all volumes, by [`Kind`].
+    pub completed: [Totals; Kind::ALL.len()],
     /// Number of guest requests in flight.
     pub in_flight: usize,
     /// Guest requests received since startup.
@@ -202,6 +214,8 @@ pub struct Status {
     pub unencrypted_links: usize,
     /// TCP connections of the data path that ended before their peer was accepted, since startup.
     pub failed_handshakes: u64,
+    /// The traffic with each node that has been connected.
+    pub peers: BTreeMap<NodeId, PeerTraffic>,
     /// Bytes received from other nodes since startup.
     pub link_bytes_in: u64,
     /// Bytes queued for other nodes since startup.
@@ -215,7 +229,7 @@ pub struct Status {
 /// The exports of one volume or snapshot, summed up.
 #[derive(Clone, Debug)]
 pub struct ExportStatus {
-    /// The export name.
+    /// The name of the volume, or `VOLUME@SNAPSHOT`.
     pub volume: String,
     /// The volume's branch, once an export is open.
     pub branch: Option<BranchId>,
@@ -245,6 +259,10 @@ pub struct DriveStatus {
     pub settled: bool,
     /// I/O counters.
     pub counts: DriveCounts,
+    /// The completed operations.
+    pub completed: IoCounters,
+    /// When the drive was handed to the shard, and its counters started at zero.
+    pub added: Time,
     /// Size and usage of the journal.
     pub journal: node::JournalUsage,
     /// Bad block and scrub counters.

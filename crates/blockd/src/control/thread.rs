@@ -8,7 +8,7 @@ use super::sockets::Sockets;
 use super::{ToControl, ToShard};
 use crate::config::Config;
 use crate::export::vhost_user;
-use crate::sys;
+use crate::{monitoring, sys};
 use api::v1::blockd_devices_server::BlockdDevicesServer;
 use daemon::logging::FilterHandle;
 use std::future::Future;
@@ -39,6 +39,8 @@ pub struct Setup {
     pub admin_socket: UnixListener,
     /// The bound admin TCP port, if configured.
     pub admin_port: Option<TcpListener>,
+    /// The resources of the metrics port, the reports and the examinations.
+    pub monitoring: monitoring::Setup,
     /// Handle for changing the log filter on SIGHUP.
     pub log: FilterHandle,
     /// Path of the configuration file, which SIGHUP reloads.
@@ -59,10 +61,21 @@ pub fn runtime() -> io::Result<tokio::runtime::Runtime> {
 /// Fails if a listening socket cannot be registered with the runtime.
 pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
     runtime.block_on(async move {
-        let Setup { member, info, mut from_shard, vhost_user, admin_socket, admin_port, log, config } = setup;
+        let Setup {
+            member,
+            info,
+            mut from_shard,
+            vhost_user,
+            admin_socket,
+            admin_port,
+            monitoring,
+            log,
+            config,
+        } = setup;
         tokio::spawn(member.clone().registration_loop());
         tokio::spawn(member.clone().watch_loop(info.nbd_address.clone()));
         super::upkeep::spawn(&member);
+        monitoring::start(&member, monitoring)?;
         admin_socket.set_nonblocking(true)?;
         let socket = tokio_stream::wrappers::UnixListenerStream::new(tokio::net::UnixListener::from_std(
             admin_socket,

@@ -6,10 +6,11 @@
 //!   each disconnect and can drop that client's queued requests.
 //! - A front end learns that an export is ready only once its client's record in [`Clients`] is durable.
 
-use super::latency::{Kind, Latencies};
+use super::statistics::{Series, SeriesId, Statistics, volume_name};
 use super::{Owner, Requester};
 use crate::clients::{ClientId, Clients, Disk, Key};
 use crate::control::{ExportStatus, ToControl};
+use crate::counters::{Kind, Totals};
 use node::{Event, ExportError, ExportInfo, ResumePoint};
 use proto::limits::{EXPORT_CREDIT_BYTES, EXPORT_CREDIT_REQUESTS};
 use proto::{ExportId, Geometry, Map, Ticket, Time};
@@ -36,6 +37,8 @@ struct Export {
     /// The number of requests in flight, and the bytes that they read or write.
     in_flight: usize,
     in_flight_bytes: usize,
+    /// Set when the opening phase ends, so that a name that does not open leaves no statistics.
+    series: Option<SeriesId>,
 }
 
 /// A guest request that the state machine has not completed yet.
@@ -46,6 +49,7 @@ pub(super) struct Pending {
     pub since: Time,
     /// The length of a read or write, and otherwise 0.
     bytes: usize,
+    series: Option<SeriesId>,
 }
 
 /// The reason why an export could not be opened.
@@ -79,8 +83,8 @@ pub struct Hub {
     pub events: VecDeque<Event>,
     /// Messages for the control thread.
     pub to_control: Vec<ToControl>,
-    /// Latency histograms of completed requests.
-    pub latencies: Latencies,
+    /// The completed requests of all volumes, by [`Kind`].
+    pub completed: [Totals; Kind::ALL.len()],
     /// Number of guest requests received.
     pub requests: u64,
     /// Time of the current event loop iteration.
@@ -89,6 +93,7 @@ pub struct Hub {
     pub(super) draining: bool,
     exports: Map<ExportId, Export>,
     next_export: u64,
+    statistics: Statistics,
     /// Exports that wait until their client's record is durable.
     unrecorded: Vec<ExportId>,
     /// Requests in flight. The slab key is the request's ticket.
@@ -110,8 +115,8 @@ impl Hub {
             None => Event::OpenExport { export, volume },
         });
         let phase = Phase::Opening(known);
-        self.exports
-            .insert(export, Export { key, phase, owner: Some(owner), in_flight: 0, in_flight_bytes: 0 });
+        let entry = Export { key, phase, owner: Some(owner), in_flight: 0, in_flight_bytes: 0, series: None };
+        self.exports.insert(export, entry);
         Ok(export)
     }
 
@@ -130,11 +135,15 @@ impl Hub {
         self.requests += 1;
         let bytes =
             if let GuestOp::Read { len, .. } | GuestOp::Write { len, .. } = op { len as usize } else { 0 };
-        if let Some(entry) = self.exports.get_mut(&export) {
+        let series = self.exports.get_mut(&export).and_then(|entry| {
             entry.in_flight += 1;
             entry.in_flight_bytes += bytes;
+            entry.series
+        });
+        if let Some(series) = series {
+            self.statistics[series].in_flight += 1;
         }
-        let pending = Pending { export, requester, kind: Kind::of(&op), since: self.now, bytes };
+        let pending = Pending { export, requester, kind: Kind::of(&op), since: self.now, bytes, series };
         let ticket = Ticket(self.tickets.insert(pending) as u64);
         self.events.push_back(Event::Guest { export, request: GuestRequest { ticket, op } });
     }
@@ -191,6 +200,9 @@ impl Hub {
             self.close(export, false);
             return None;
         }
+        // A client that resumes may use a name that the volume no longer has.
+        let name = if let Phase::Open(info) = &phase { &info.name } else { &entry.key.volume };
+        entry.series.get_or_insert_with(|| self.statistics.open(self.now, volume_name(name)));
         entry.phase = phase;
         self.records.connect(&entry.key, disk);
         self.ready_if_recorded(export)
@@ -236,7 +248,7 @@ impl Hub {
     }
 
     pub(super) fn refused(&mut self, export: ExportId, error: ExportError) -> Option<Opened> {
-        let entry = self.exports.remove(&export)?;
+        let entry = self.take(export)?;
         tracing::info!(volume = entry.key.volume, %error, "export refused");
         Some((entry.owner?, Err(Refusal::new(&self.node, &entry.key.volume, error))))
     }
@@ -278,19 +290,37 @@ impl Hub {
         }
     }
 
-    /// Ends the request with this ticket, and records its latency.
-    pub(super) fn complete(&mut self, now: Time, ticket: Ticket) -> Pending {
+    /// Ends the request with this ticket, and counts it.
+    pub(super) fn complete(&mut self, now: Time, ticket: Ticket, is_ok: bool) -> Pending {
         let pending = self.tickets.remove(usize::try_from(ticket.0).expect("a ticket is a slab key"));
-        self.latencies.record(pending.kind, now.since(pending.since));
-        if let Some(entry) = self.exports.get_mut(&pending.export) {
-            entry.in_flight -= 1;
-            entry.in_flight_bytes -= pending.bytes;
+        let (latency, mut bytes) = (now.since(pending.since), is_ok.then_some(pending.bytes as u64));
+        match self.exports.get_mut(&pending.export) {
+            Some(entry) => {
+                entry.in_flight -= 1;
+                entry.in_flight_bytes -= pending.bytes;
+            }
+            // The requests of a client that has disconnected are dropped, which is no error of the volume.
+            None => bytes = bytes.or(Some(0)),
+        }
+        self.completed[pending.kind as usize].record(latency, bytes);
+        if let Some(series) = pending.series {
+            let series = &mut self.statistics[series];
+            series.in_flight -= 1;
+            series.io.record(pending.kind, latency, bytes);
         }
         pending
     }
 
-    fn remove(&mut self, export: ExportId, deliberate: bool) -> Option<Export> {
+    fn take(&mut self, export: ExportId) -> Option<Export> {
         let entry = self.exports.remove(&export)?;
+        if let Some(series) = entry.series {
+            self.statistics.close(self.now, series);
+        }
+        Some(entry)
+    }
+
+    fn remove(&mut self, export: ExportId, deliberate: bool) -> Option<Export> {
+        let entry = self.take(export)?;
         if !matches!(entry.phase, Phase::Opening(_)) {
             self.records.disconnect(self.now, &entry.key, deliberate);
         }
@@ -307,8 +337,9 @@ impl Hub {
     pub fn status(&self) -> Vec<ExportStatus> {
         let mut all: BTreeMap<&str, ExportStatus> = BTreeMap::new();
         for entry in self.exports.values().filter(|entry| !matches!(entry.phase, Phase::Broken)) {
-            let status = all.entry(&entry.key.volume).or_insert_with(|| ExportStatus {
-                volume: entry.key.volume.clone(),
+            let name = entry.series.map_or(volume_name(&entry.key.volume), |id| &self.statistics[id].volume);
+            let status = all.entry(name).or_insert_with(|| ExportStatus {
+                volume: name.into(),
                 branch: None,
                 clients: 0,
                 in_flight: 0,
@@ -320,6 +351,12 @@ impl Hub {
             }
         }
         all.into_values().collect()
+    }
+
+    /// Returns the statistics of the volumes that are open or were recently, sorted by name.
+    pub fn volumes(&mut self) -> Vec<Series> {
+        let in_flight = self.tickets.iter().filter_map(|(_, pending)| Some((pending.series?, pending.since)));
+        self.statistics.snapshot(self.now, in_flight)
     }
 
     /// Returns the number of guest requests in flight.

@@ -7,9 +7,9 @@
 //! A client that hangs, sends garbage or disconnects does not affect the others, and its memory is bounded.
 
 mod hub;
-pub mod latency;
 pub mod mapping;
 pub mod nbd;
+pub mod statistics;
 pub mod vhost_user;
 
 pub use hub::Hub;
@@ -233,7 +233,7 @@ impl Exports {
         ticket: Ticket,
         result: Result<GuestReply, GuestError>,
     ) {
-        let pending = self.hub.complete(now, ticket);
+        let pending = self.hub.complete(now, ticket, result.is_ok());
         // During shutdown, the request stays unanswered. The client repeats it for the next process, and its guest sees
         // a pause instead of an error. At any other time the error must be reported, because another guest may have
         // used the volume.

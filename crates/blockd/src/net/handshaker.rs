@@ -3,10 +3,11 @@
 //! Handshakes cost far more CPU time than a guest request, and anyone can start one. On a thread of their own they
 //! delay neither the shard nor the heartbeats. The thread checks the kind of a peer's certificate. The shard then
 //! checks that the node or user still belongs to the cluster, because it also has to close established connections.
+//! The thread also serves the [`probe`]s of other members.
 
-use super::Socket;
 use super::accept::{Failures, Port};
 use super::tls::{Session, Transport};
+use super::{Socket, probe};
 use crate::clients::ClientId;
 use crate::control::ToShard;
 use crate::shard::mailbox::Sender;
@@ -17,6 +18,7 @@ use nbd::{StartTls, StartTlsStep};
 use node::LinkId;
 use pki::{Certificate, Subject, Tls};
 use proto::NodeId;
+use std::collections::BTreeMap;
 use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -24,7 +26,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
 
 /// The byte with which each end of a link states whether it requires encryption.
@@ -59,6 +61,8 @@ struct Shared {
     shard: Sender<ToShard>,
     failures: Failures,
     resolver: Resolver,
+    /// The nodes that may probe this one, with the ids of their keys.
+    members: watch::Sender<BTreeMap<NodeId, u128>>,
 }
 
 impl Handshaker {
@@ -82,6 +86,7 @@ impl Handshaker {
             shard,
             failures: Failures::default(),
             resolver: Resolver::default(),
+            members: watch::Sender::default(),
         });
         let port = |name, listener| {
             let _context = handle.enter();
@@ -98,6 +103,11 @@ impl Handshaker {
             nbd_port,
             _stop: stop,
         })
+    }
+
+    /// Sets the nodes whose probes are served, with the ids of their keys.
+    pub fn set_members(&self, nodes: &BTreeMap<NodeId, u128>) {
+        self.shared.members.send_replace(nodes.clone());
     }
 
     /// Starts to accept NBD clients. Until then they wait in the kernel's backlog.
@@ -164,7 +174,7 @@ impl Shared {
 
     async fn connect_peer(&self, mut socket: TcpStream, node: NodeId) -> io::Result<Socket> {
         socket.set_nodelay(true)?;
-        let (session, certificate) = Session::connect(&self.tls, &mut socket).await?;
+        let (session, certificate) = Session::connect(&self.tls, &mut socket, None).await?;
         match self.subject(&certificate)? {
             Subject::Node(found) if found == node => {
                 let session = self.agree_on_encryption(&mut socket, session).await?;
@@ -175,11 +185,18 @@ impl Shared {
     }
 
     async fn accept_peer(self: Arc<Self>, mut socket: Connection) -> io::Result<()> {
-        let (session, certificate) = Session::accept(&self.tls, &mut socket).await?;
+        let (session, certificate) = Session::accept(&self.tls, &mut socket, Some(probe::PROTOCOL)).await?;
         let peer = match self.subject(&certificate)? {
             Subject::Node(node) => node,
             other => return Err(wrong_certificate(&other, "a node")),
         };
+        if session.protocol() == Some(probe::PROTOCOL) {
+            if self.members.borrow().get(&peer) != Some(&certificate.key_id()) {
+                return Err(io::Error::other(format!("node {} is not a member of the cluster", peer.0)));
+            }
+            probe::serve(session, &mut socket.into_tcp()).await;
+            return Ok(());
+        }
         let session = self.agree_on_encryption(&mut socket, session).await?;
         let socket = hand_over(socket.into_tcp(), session, &certificate)?;
         self.shard.send(ToShard::Accepted { peer, socket });
@@ -200,7 +217,7 @@ impl Shared {
 
     async fn accept_client(self: Arc<Self>, mut socket: Connection) -> io::Result<()> {
         let prelude = await_starttls(&mut socket).await?;
-        let (session, certificate) = Session::accept(&self.tls, &mut socket).await?;
+        let (session, certificate) = Session::accept(&self.tls, &mut socket, None).await?;
         let name = match self.subject(&certificate)? {
             Subject::User(name) => name,
             other => return Err(wrong_certificate(&other, "a user")),

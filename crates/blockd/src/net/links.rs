@@ -11,10 +11,12 @@
 use super::{Handshaker, Socket, SocketOp, Stream};
 use crate::ring::{Errno, Outgoing, Ring};
 use crate::shard::Tag;
+use crate::sys;
 use node::{Event, LinkId};
 use proto::access::AccessList;
 use proto::{Map, NodeId};
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 use tokio::task::AbortHandle;
 
 /// Maximum unsent bytes per link, beyond which the link is closed. Flow control keeps a busy link far below this,
@@ -28,6 +30,20 @@ struct Link {
     peer: NodeId,
     /// Whether the link is in the list of links to flush.
     dirty: bool,
+    /// Bytes queued for sending, and bytes received.
+    sent: u64,
+    received: u64,
+}
+
+/// The traffic on all past and present links with one node.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct PeerTraffic {
+    /// Bytes queued for sending.
+    pub sent: u64,
+    /// Bytes received.
+    pub received: u64,
+    /// The shortest round trip that TCP has recently measured, or `None` without a link.
+    pub round_trip: Option<Duration>,
 }
 
 /// All links of a shard. Methods return the event, if any, that the caller must deliver to the state machine.
@@ -38,6 +54,8 @@ pub struct Links {
     dialling: Map<LinkId, (NodeId, AbortHandle)>,
     /// The nodes of the cluster, with the ids of their keys.
     members: BTreeMap<NodeId, u128>,
+    /// The traffic on the links that have been closed.
+    closed: BTreeMap<NodeId, PeerTraffic>,
     dirty: Vec<LinkId>,
     /// Number of incoming links so far.
     accepted: u64,
@@ -65,6 +83,7 @@ impl Links {
             events.extend(self.lost(ring, link));
         }
         self.members.clone_from(&list.nodes);
+        self.closed.retain(|node, _| list.nodes.contains_key(node));
     }
 
     /// Takes over an incoming connection from `peer`, or closes it if that is not a member.
@@ -82,7 +101,7 @@ impl Links {
         }
         let mut stream = Stream::new(ring, socket);
         stream.receive(ring, Tag::Link(link, SocketOp::Receive));
-        self.links.insert(link, Link { stream, peer, dirty: false });
+        self.links.insert(link, Link { stream, peer, dirty: false, sent: 0, received: 0 });
         true
     }
 
@@ -106,6 +125,7 @@ impl Links {
     pub fn received(&mut self, link: LinkId, buf: Vec<u8>, len: usize) {
         if let Some(entry) = self.links.get_mut(&link) {
             entry.stream.received(buf, len);
+            entry.received += len as u64;
             self.bytes_in += len as u64;
         }
     }
@@ -134,6 +154,7 @@ impl Links {
     /// Queues bytes for the next flush. Closes the link if too much is unsent.
     pub fn send(&mut self, ring: &mut Ring<Tag>, link: LinkId, bytes: Vec<u8>) -> Option<Event> {
         let entry = self.links.get_mut(&link)?;
+        entry.sent += bytes.len() as u64;
         self.bytes_out += bytes.len() as u64;
         entry.stream.out().push(bytes);
         if entry.stream.out().len() > UNSENT_MAX {
@@ -191,9 +212,28 @@ impl Links {
     /// Closes a link without producing an event. Returns false if it was already closed.
     pub fn close(&mut self, ring: &mut Ring<Tag>, link: LinkId) -> bool {
         let dialling = self.dialling.remove(&link).map(|(_, task)| task.abort());
-        let established =
-            self.links.remove(&link).map(|entry| entry.stream.close(ring, Tag::Link(link, SocketOp::Send)));
+        let established = self.links.remove(&link).map(|entry| {
+            let closed = self.closed.entry(entry.peer).or_default();
+            closed.sent += entry.sent;
+            closed.received += entry.received;
+            entry.stream.close(ring, Tag::Link(link, SocketOp::Send));
+        });
         dialling.or(established).is_some()
+    }
+
+    /// Returns the traffic with each node. This makes one system call per link.
+    #[must_use]
+    pub fn traffic(&self, ring: &Ring<Tag>) -> BTreeMap<NodeId, PeerTraffic> {
+        let mut peers = self.closed.clone();
+        for link in self.links.values() {
+            let traffic = peers.entry(link.peer).or_default();
+            traffic.sent += link.sent;
+            traffic.received += link.received;
+            let measured =
+                sys::tcp_info(&ring.descriptor(link.stream.fd())).ok().and_then(|info| info.round_trip);
+            traffic.round_trip = traffic.round_trip.into_iter().chain(measured).min();
+        }
+        peers
     }
 
     /// Returns the number of links, including outgoing ones that are still connecting.

@@ -7,11 +7,12 @@ pub mod accept;
 mod handshaker;
 mod links;
 pub mod listener;
+pub mod probe;
 mod stream;
 mod tls;
 
 pub use handshaker::{Handshaker, NbdClient};
-pub use links::Links;
+pub use links::{Links, PeerTraffic};
 pub use stream::{Socket, Stream};
 
 /// The kind of a socket operation, which is part of its completion tag.

@@ -6,6 +6,7 @@
 use pki::rustls::{ClientConnection, Connection, ServerConnection};
 use pki::{Certificate, Tls};
 use std::io::{self, BufRead, Read, Write};
+use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// The size of a record's header in bytes. Its last two bytes are the length of the rest (RFC 8446, section 5.1).
@@ -22,27 +23,43 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Transport for T {}
 /// The state of a TLS connection, without its socket.
 pub struct Session {
     connection: Connection,
-    /// The unused part of [`HANDSHAKE_BYTES`].
+    /// The bytes that the asynchronous methods may still receive.
     allowance: usize,
 }
 
 impl Session {
-    /// Performs the server's side of the handshake, and returns the client's verified certificate.
-    pub async fn accept(tls: &Tls, socket: &mut impl Transport) -> io::Result<(Box<Session>, Certificate)> {
+    /// Performs the server's side of the handshake, and returns the client's verified certificate. The client
+    /// may ask for the application `protocol`.
+    pub async fn accept(
+        tls: &Tls,
+        socket: &mut impl Transport,
+        protocol: Option<&[u8]>,
+    ) -> io::Result<(Box<Session>, Certificate)> {
         // A client does not cost the memory of a session before it has sent something.
         let mut allowance = HANDSHAKE_BYTES;
         let record = read_record(socket, &mut allowance).await?;
-        let connection = ServerConnection::new(tls.server()).map_err(io::Error::other)?.into();
+        let mut config = tls.server();
+        if let Some(protocol) = protocol {
+            Arc::make_mut(&mut config).alpn_protocols = vec![protocol.into()];
+        }
+        let connection = ServerConnection::new(config).map_err(io::Error::other)?.into();
         let mut session = Box::new(Session { connection, allowance });
         session.process(socket, record).await?;
         session.handshake(socket).await
     }
 
     /// Performs the client's side of the handshake, and returns the server's verified certificate. The server may
-    /// still reject this side's certificate.
-    pub async fn connect(tls: &Tls, socket: &mut impl Transport) -> io::Result<(Box<Session>, Certificate)> {
-        let connection =
-            ClientConnection::new(tls.client(), pki::server_name()).map_err(io::Error::other)?.into();
+    /// still reject this side's certificate, and ignore the request for the application `protocol`.
+    pub async fn connect(
+        tls: &Tls,
+        socket: &mut impl Transport,
+        protocol: Option<&[u8]>,
+    ) -> io::Result<(Box<Session>, Certificate)> {
+        let mut config = tls.client();
+        if let Some(protocol) = protocol {
+            Arc::make_mut(&mut config).alpn_protocols = vec![protocol.into()];
+        }
+        let connection = ClientConnection::new(config, pki::server_name()).map_err(io::Error::other)?.into();
         let mut session = Box::new(Session { connection, allowance: HANDSHAKE_BYTES });
         session.send(socket, &[]).await?;
         session.handshake(socket).await
@@ -60,17 +77,39 @@ impl Session {
         Ok((self, peer))
     }
 
+    /// Returns the application protocol on which the handshake has agreed.
+    pub fn protocol(&self) -> Option<&[u8]> {
+        self.connection.alpn_protocol()
+    }
+
+    /// Lets [`Session::receive`] read up to `bytes` from the socket from now on.
+    pub fn allow(&mut self, bytes: usize) {
+        self.allowance = bytes;
+    }
+
     /// Sends one encrypted byte after the handshake, and returns the one that the peer sends.
     pub async fn exchange(&mut self, socket: &mut impl Transport, mut byte: [u8; 1]) -> io::Result<[u8; 1]> {
         self.send(socket, &byte).await?;
-        while !self.has_plaintext() {
-            self.receive_record(socket).await?;
-        }
-        self.connection.reader().read_exact(&mut byte)?;
+        self.receive(socket, &mut byte).await?;
         Ok(byte)
     }
 
-    async fn send(&mut self, socket: &mut impl Transport, plaintext: &[u8]) -> io::Result<()> {
+    /// Fills `plaintext`, reading no more records than that needs.
+    pub async fn receive(&mut self, socket: &mut impl Transport, mut plaintext: &mut [u8]) -> io::Result<()> {
+        while !plaintext.is_empty() {
+            while !self.has_plaintext() {
+                self.receive_record(socket).await?;
+            }
+            match self.connection.reader().read(plaintext)? {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                len => plaintext = &mut plaintext[len..],
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends `plaintext`, after any records that the protocol itself has queued.
+    pub async fn send(&mut self, socket: &mut impl Transport, plaintext: &[u8]) -> io::Result<()> {
         let mut records = Vec::new();
         self.encrypt(plaintext, &mut records)?;
         socket.write_all(&records).await

@@ -5,7 +5,7 @@
 
 use io_uring::{IoUring, squeue, types};
 use slab::Slab;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
 /// Size of io_uring's registered-file table. Further descriptors are used without registration.
 const REGISTERED_FILES: u32 = 1024;
@@ -96,6 +96,11 @@ impl Fds {
 
     pub(super) fn is_closing(&mut self, fd: Fd) -> bool {
         self.entry(fd).closing
+    }
+
+    pub(super) fn borrow(&self, fd: Fd) -> BorrowedFd<'_> {
+        let entry = self.entries.get(fd.index as usize).filter(|entry| entry.serial == fd.serial);
+        entry.expect("descriptor used after close").fd.as_fd()
     }
 
     pub(super) fn raw(&mut self, fd: Fd) -> RawFd {

@@ -24,7 +24,7 @@ use proto::{PageBuf, Payload, Span};
 use slab::Slab;
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 /// How long dropping a ring waits for operations in flight. Only those on a hung drive take that long.
@@ -119,6 +119,12 @@ impl<T> Ring<T> {
     /// cancelled. Before Linux 6.13, a registered file is released only after all older operations have ended.
     pub fn add_unregistered(&mut self, fd: OwnedFd) -> Fd {
         self.fds.add(&self.uring, fd, false)
+    }
+
+    /// Lends out a descriptor, for reading its options.
+    #[must_use]
+    pub fn descriptor(&self, fd: Fd) -> BorrowedFd<'_> {
+        self.fds.borrow(fd)
     }
 
     /// Makes kernel worker threads start all operations on `fd`, for a file that could otherwise block

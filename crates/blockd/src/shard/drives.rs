@@ -7,13 +7,14 @@
 use super::discard::DiscardThread;
 use super::mailbox::Sender;
 use crate::control::{DriveStatus, MountCallback, ToControl, ToShard};
+use crate::counters::{IoCounters, Kind};
 use crate::device::Drive;
 use crate::device::claims::Claim;
 use crate::ring::{Fd, Ring};
 use crate::shard::Tag;
 use node::event::DriveParams;
 use node::{DriveState, DriveView, Event};
-use proto::{DriveId, MountId};
+use proto::{DriveId, MountId, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use store::event::{DeviceSettings, Failure};
@@ -48,6 +49,8 @@ struct Entry {
     /// Receives the result of the mount.
     on_mounted: Option<MountCallback>,
     counts: DriveCounts,
+    completed: IoCounters,
+    added: Time,
 }
 
 /// The drives of a shard, by handle.
@@ -72,6 +75,7 @@ impl Drives {
     pub fn add(
         &mut self,
         ring: &mut Ring<Tag>,
+        now: Time,
         shard: Sender<ToShard>,
         drive: Drive,
         mount_id: MountId,
@@ -112,14 +116,16 @@ impl Drives {
             size: drive.size,
             on_mounted: Some(on_mounted),
             counts: DriveCounts::default(),
+            completed: IoCounters::default(),
+            added: now,
         };
         self.all.insert(handle, entry);
         params
     }
 
     /// Submits an operation. If the drive is closed, returns the failure event for the state machine instead.
-    pub fn io(&mut self, ring: &mut Ring<Tag>, handle: u32, io: IoId, op: IoOp) -> Option<Event> {
-        let tag = Tag::Drive { handle, io };
+    pub fn io(&mut self, ring: &mut Ring<Tag>, now: Time, handle: u32, io: IoId, op: IoOp) -> Option<Event> {
+        let tag = |kind, bytes| Tag::Drive { handle, io, kind, bytes, since: now };
         let Some((entry, fd)) = self.all.get_mut(&handle).and_then(|entry| {
             let fd = entry.device.as_ref()?.0;
             Some((entry, fd))
@@ -130,13 +136,15 @@ impl Drives {
         match op {
             IoOp::Read { offset, blocks } => {
                 counts.reads += 1;
-                counts.bytes_read += u64::from(blocks) * proto::limits::BLOCK as u64;
-                ring.read(fd, offset, blocks as usize, tag);
+                let bytes = u64::from(blocks) * proto::limits::BLOCK as u64;
+                counts.bytes_read += bytes;
+                ring.read(fd, offset, blocks as usize, tag(Kind::Read, bytes));
             }
             IoOp::Write { offset, pieces } => {
                 counts.writes += 1;
-                counts.bytes_written += pieces.iter().map(|p| p.len() as u64).sum::<u64>();
-                ring.write(fd, offset, pieces, tag);
+                let bytes = pieces.iter().map(|p| p.len() as u64).sum();
+                counts.bytes_written += bytes;
+                ring.write(fd, offset, pieces, tag(Kind::Write, bytes));
             }
             IoOp::Discard { offset, blocks } => match &entry.discards {
                 Some(thread) => thread.submit(io, offset, blocks),
@@ -144,10 +152,17 @@ impl Drives {
             },
             IoOp::Flush => {
                 counts.flushes += 1;
-                ring.flush(fd, tag);
+                ring.flush(fd, tag(Kind::Flush, 0));
             }
         }
         None
+    }
+
+    /// Counts a completed operation. `bytes` is `None` if it has failed.
+    pub fn record(&mut self, handle: u32, kind: Kind, latency: Span, bytes: Option<u64>) {
+        if let Some(entry) = self.all.get_mut(&handle) {
+            entry.completed.record(kind, latency, bytes);
+        }
     }
 
     /// Handles a successful mount. Returns the message that updates the state directory.
@@ -226,6 +241,8 @@ impl Drives {
                 corruption: view.as_ref().map(|v| v.corruption).unwrap_or_default(),
                 state: view.map_or(DriveState::Mounting, |v| v.state),
                 counts: entry.counts,
+                completed: entry.completed,
+                added: entry.added,
             }
         };
         self.all.iter().map(describe).collect()

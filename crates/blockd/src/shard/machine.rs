@@ -1,7 +1,8 @@
 //! The interface between the shard and the state machine that it drives.
 
 use node::{DriveView, Effect, Event, LinkId, Node, PendingAttachment};
-use proto::Time;
+use proto::{BranchId, DriveId, Time};
+use std::collections::BTreeMap;
 
 /// The methods of [`Node`] that the shard uses. The trait exists so that tests can substitute a fake node.
 pub trait StateMachine {
@@ -19,6 +20,10 @@ pub trait StateMachine {
     fn drives(&self) -> Vec<DriveView>;
     /// Returns the attachments for which metad has not granted a session yet.
     fn attaching(&self) -> Vec<PendingAttachment>;
+    /// Returns the name of the volume of each session, where it has one.
+    fn session_names(&self) -> BTreeMap<BranchId, String>;
+    /// Returns the branch and the bytes of each replica on a drive that is not empty, or `None` unless it is serving.
+    fn replica_sizes(&self, drive: DriveId) -> Option<Vec<(BranchId, u64)>>;
 }
 
 impl StateMachine for Node {
@@ -42,5 +47,12 @@ impl StateMachine for Node {
     }
     fn attaching(&self) -> Vec<PendingAttachment> {
         self.pending_attachments()
+    }
+    fn session_names(&self) -> BTreeMap<BranchId, String> {
+        let named = Node::session_names(self).filter(|(_, name)| !name.is_empty());
+        named.map(|(branch, name)| (branch, name.into())).collect()
+    }
+    fn replica_sizes(&self, drive: DriveId) -> Option<Vec<(BranchId, u64)>> {
+        Some(self.serving_store(drive)?.replica_sizes().collect())
     }
 }

@@ -16,7 +16,9 @@ mod notice;
 
 use crate::clients::Clients;
 use crate::control::{Status, ToControl, ToShard};
+use crate::counters::Kind;
 use crate::export::nbd::{ConnId, Limits, Nbd};
+use crate::export::statistics::volume_name;
 use crate::export::{Context, Exports};
 use crate::net::{Handshaker, Links, SocketOp};
 use crate::ring::{Completion, Errno, Fd, Outcome, Ring};
@@ -54,6 +56,12 @@ pub enum Tag {
         handle: u32,
         /// The id of the operation.
         io: IoId,
+        /// The kind of the operation.
+        kind: Kind,
+        /// The length of a read or write, and otherwise 0.
+        bytes: u64,
+        /// When the operation was queued.
+        since: Time,
     },
     /// An operation on a link to another node.
     Link(LinkId, SocketOp),
@@ -174,6 +182,7 @@ impl<C: StateMachine> Shard<C> {
 
     /// Sets the cluster's nodes and the ids of their keys, until metad sends its list.
     pub fn set_members(&mut self, nodes: BTreeMap<NodeId, u128>) {
+        self.handshaker.set_members(&nodes);
         self.links.set_members(
             &mut self.ring,
             &AccessList { nodes, ..AccessList::default() },
@@ -305,9 +314,11 @@ impl<C: StateMachine> Shard<C> {
 
     fn completed(&mut self, now: Time, completion: Completion<Tag>) {
         match completion.tag {
-            Tag::Drive { handle, io } => {
-                let event = Event::Io { handle, io, result: io_result(completion.outcome) };
-                self.deliver(now, event);
+            Tag::Drive { handle, io, kind, bytes, since } => {
+                let result = io_result(completion.outcome);
+                let bytes = (!matches!(result, IoResult::Failed(_))).then_some(bytes);
+                self.drives.record(handle, kind, now.since(since), bytes);
+                self.deliver(now, Event::Io { handle, io, result });
             }
             Tag::Link(link, _) => self.link_completed(now, link, completion.outcome),
             Tag::Guest(id, _) => self.guest_completed(now, id, completion.outcome),
@@ -400,6 +411,7 @@ impl<C: StateMachine> Shard<C> {
             ToShard::Meta { token, response } => self.deliver(now, Event::Meta { token, response }),
             ToShard::NodeName(name) => self.exports.hub.node = name,
             ToShard::Watch(WatchUpdate::Access(list)) => {
+                self.handshaker.set_members(&list.nodes);
                 self.links.set_members(&mut self.ring, &list, &mut self.pending);
                 self.on_nbd(now, |nbd, cx| nbd.set_access(cx, list.users));
                 self.handshaker.admit_clients();
@@ -430,12 +442,13 @@ impl<C: StateMachine> Shard<C> {
             }
             ToShard::Drive { drive, mount_id, on_mounted } => {
                 let params =
-                    self.drives.add(&mut self.ring, self.mailbox.sender(), drive, mount_id, on_mounted);
+                    self.drives.add(&mut self.ring, now, self.mailbox.sender(), drive, mount_id, on_mounted);
                 self.deliver(now, Event::AddDrive(params));
             }
             ToShard::Discarded { handle, io, result } => self.deliver(now, Event::Io { handle, io, result }),
             ToShard::ForgetDrive(drive) => self.drives.forget(drive),
-            ToShard::Status(reply) => reply(self.status()),
+            ToShard::Status(reply) => reply(self.status(now)),
+            ToShard::ReplicaSizes(drive, reply) => reply(self.machine.replica_sizes(drive)),
             ToShard::Stop => self.stop(now),
         }
     }
@@ -460,7 +473,7 @@ impl<C: StateMachine> Shard<C> {
         while let Some(effect) = self.machine.poll() {
             match effect {
                 Effect::Io { handle, io, op } => {
-                    self.pending.extend(self.drives.io(&mut self.ring, handle, io, op));
+                    self.pending.extend(self.drives.io(&mut self.ring, now, handle, io, op));
                 }
                 Effect::Send { link, bytes } => {
                     if let Some(event) = self.links.send(&mut self.ring, link, bytes) {
@@ -503,21 +516,27 @@ impl<C: StateMachine> Shard<C> {
     }
 
     /// Builds the snapshot for the admin API and the metrics.
-    fn status(&mut self) -> Status {
+    fn status(&mut self, now: Time) -> Status {
         let (nbd, _) = self.exports.nbd(&mut self.ring);
         let (clients, rejected) = (nbd.clients(), nbd.rejected);
+        let mut attaching = self.machine.attaching();
+        attaching.iter_mut().for_each(|pending| pending.volume = volume_name(&pending.volume).into());
         Status {
+            now,
             drives: self.drives.status(self.machine.drives()),
             exports: self.exports.hub.status(),
-            attaching: self.machine.attaching(),
+            volumes: self.exports.hub.volumes(),
+            session_names: self.machine.session_names(),
+            attaching,
             clients,
             rejected,
-            latencies: self.exports.hub.latencies.clone(),
+            completed: self.exports.hub.completed,
             in_flight: self.exports.hub.in_flight(),
             requests: self.exports.hub.requests,
             links: self.links.count(),
             unencrypted_links: self.links.unencrypted(),
             failed_handshakes: self.handshaker.failures() + self.links.refused,
+            peers: self.links.traffic(&self.ring),
             link_bytes_in: self.links.bytes_in,
             link_bytes_out: self.links.bytes_out,
             iterations: self.iterations,

@@ -8,8 +8,8 @@ use api::v1::blockd_admin_client::BlockdAdminClient;
 use api::v1::enrollment_service_server::{EnrollmentService, EnrollmentServiceServer};
 use api::v1::node_service_server::{NodeService, NodeServiceServer};
 use api::v1::{
-    AddDriveRequest, BlockdSessionsRequest, BlockdStatusRequest, NodeRequest, NodeResponse, RegisterRequest,
-    RegisterResponse, ShutdownRequest, WatchEvent, WatchRequest,
+    self, AddDriveRequest, BlockdSessionsRequest, BlockdStatusRequest, NodeRequest, NodeResponse,
+    RegisterRequest, RegisterResponse, ShutdownRequest, WatchEvent, WatchRequest,
 };
 use api::v1::{Certificates, EnrollRequest, EnrollResponse, RenewRequest, RenewResponse};
 use blockd::config::{Config, LogFormat};
@@ -138,6 +138,26 @@ impl NodeService for FakeMetad {
         _: Request<api::v1::DriveIds>,
     ) -> Result<Response<api::v1::DriveIds>, Status> {
         Ok(Response::new(api::v1::DriveIds::default()))
+    }
+    // This metad is of a release without monitoring, with which a node must work too.
+    async fn report(&self, _: Request<v1::NodeReport>) -> Result<Response<v1::ReportResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+    type ExaminationsStream = tokio_stream::Empty<Result<v1::ExaminationOrder, Status>>;
+    async fn examinations(
+        &self,
+        _: Request<v1::ExaminationsRequest>,
+    ) -> Result<Response<Self::ExaminationsStream>, Status> {
+        Err(Status::unimplemented(""))
+    }
+    async fn examined(&self, _: Request<v1::NodeExamination>) -> Result<Response<v1::Done>, Status> {
+        Err(Status::unimplemented(""))
+    }
+    async fn check_api_token(
+        &self,
+        _: Request<v1::CheckApiTokenRequest>,
+    ) -> Result<Response<v1::CheckApiTokenResponse>, Status> {
+        Err(Status::unimplemented(""))
     }
     type WatchStream = std::pin::Pin<Box<dyn Stream<Item = Result<WatchEvent, Status>> + Send>>;
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {

@@ -7,7 +7,7 @@ use crate::tls::node_credential;
 
 use blockd::control::Status;
 use blockd::control::{ToControl, ToShard, VolumeQuery};
-use blockd::export::latency::Kind;
+use blockd::counters::Kind;
 use blockd::export::nbd::Limits;
 use blockd::net::{Handshaker, listener};
 use blockd::ring::Ring;
@@ -471,7 +471,7 @@ fn handshake_timeout_drops_only_clients_without_an_export() {
 }
 
 #[test]
-fn request_latency_is_recorded_by_kind() {
+fn requests_are_counted_by_kind_and_by_the_name_of_their_volume() {
     let shard = start();
     let mut guest = Guest::open(&shard.socket);
     for i in 0..5 {
@@ -480,8 +480,18 @@ fn request_latency_is_recorded_by_kind() {
     guest.read(0, 4096);
     guest.call(Command::Flush);
     let status = shard.status();
-    let count = |kind| status.latencies.buckets(kind).iter().sum::<u64>();
+    let count = |kind: Kind| status.completed[kind as usize].count();
     assert_eq!([Kind::Read, Kind::Write, Kind::Flush, Kind::Zero].map(count), [1, 5, 1, 0]);
-    assert!(status.latencies.total(Kind::Write) < Span::secs(5), "{:?}", status.latencies.total(Kind::Write));
+
+    // A client with a ticket adds to the same volume, and a name that does not open leaves nothing.
+    drop(guest);
+    Guest::connect(&shard.socket, "missing", Goal::Go);
+    let (mut guest, _) = Guest::connect(&shard.socket, "mem:ticket", Goal::Go);
+    guest.read(0, 8192);
+    let status = shard.status();
+    assert_eq!(Vec::from_iter(status.exports.iter().map(|export| &export.volume)), ["mem"]);
+    let [series] = &status.volumes[..] else { panic!("{:?}", status.volumes) };
+    let totals = Vec::from_iter(series.io.by_kind().map(|(_, totals)| (totals.count(), totals.bytes)));
+    assert_eq!((&*series.volume, &totals[..]), ("mem", &[(2, 3 * 4096), (5, 5 * 4096), (1, 0)][..]));
     shard.stop();
 }

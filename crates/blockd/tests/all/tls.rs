@@ -115,6 +115,48 @@ fn established_link_survives_a_restored_metad_that_does_not_know_its_peer() {
     [a, b].into_iter().for_each(TestShard::stop);
 }
 
+fn probe(from: &Credential, to: u32, address: SocketAddr) -> api::v1::LinkProbe {
+    let (tls, runtime) = (pki::Tls::new(from.clone()).unwrap(), blockd::control::thread::runtime().unwrap());
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
+    runtime.block_on(blockd::net::probe::probe(&tls, NodeId(to), address, deadline))
+}
+
+#[test]
+fn probes_are_served_only_for_members_and_never_reach_the_shard() {
+    let shard = node(5, true);
+    set_access(&shard, &[5, 6], 1);
+    shard.status();
+    let passed = probe(&node_credential(6), 5, shard.data);
+    assert_eq!((&*passed.small_error, &*passed.large_error, passed.unsupported), ("", "", false));
+    assert!(passed.mtu >= 1280 && passed.round_trip_seconds.is_some(), "{passed:?}");
+    let status = shard.status();
+    assert_eq!((status.links, status.link_bytes_in, status.failed_handshakes), (0, 0, 0));
+
+    let replaced = issue(Subject::Node(NodeId(6)), Key::generate().unwrap());
+    for (from, to) in [(node_credential(7), 5), (replaced, 5), (node_credential(6), 4)] {
+        let failed = probe(&from, to, shard.data);
+        assert!(!failed.small_error.is_empty() && !failed.large_error.is_empty(), "{failed:?}");
+    }
+    shard.stop();
+}
+
+#[test]
+fn probe_recognizes_a_release_without_probes_and_limits_its_packets() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (address, tls) = (listener.local_addr().unwrap(), pki::Tls::new(node_credential(5)).unwrap());
+    let old_node = std::thread::spawn(move || {
+        [(); 2].map(|()| {
+            let mut socket = listener.accept().unwrap().0;
+            pki::rustls::ServerConnection::new(tls.server()).unwrap().complete_io(&mut socket).unwrap();
+            blockd::sys::tcp_info(&socket).unwrap().segment_size
+        })
+    });
+    let result = probe(&node_credential(6), 5, address);
+    assert_eq!((&*result.small_error, &*result.large_error, result.unsupported), ("", "", true));
+    let [small, large] = old_node.join().unwrap();
+    assert!(small <= 536 && large > 1000, "the peer sends segments of {small} and {large} bytes");
+}
+
 #[test]
 fn modified_byte_closes_the_link_before_it_is_delivered() {
     const MODIFIED: u64 = 100_000;

@@ -106,7 +106,7 @@ impl FakeNode {
     }
 
     fn open_export(&mut self, export: ExportId, volume: String) {
-        if ["mem", "mem@s", "stuck"].contains(&&*volume) {
+        if ["mem", "mem:ticket", "mem@s", "stuck"].contains(&&*volume) {
             self.event_tx.send("open").unwrap();
             self.open.push(export);
             if volume == "stuck" {
@@ -140,6 +140,12 @@ impl StateMachine for FakeNode {
     }
     fn attaching(&self) -> Vec<PendingAttachment> {
         self.attaching.clone()
+    }
+    fn session_names(&self) -> std::collections::BTreeMap<BranchId, String> {
+        std::collections::BTreeMap::new()
+    }
+    fn replica_sizes(&self, _: DriveId) -> Option<Vec<(BranchId, u64)>> {
+        None
     }
 
     fn handle(&mut self, now: Time, event: Event) {

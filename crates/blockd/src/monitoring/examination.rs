@@ -1,0 +1,119 @@
+//! Executes the examinations that the metad leader orders for `blockctl doctor`.
+//!
+//! All tests of an examination run concurrently and have their own timeouts, so that it ends within four seconds even
+//! if a drive, a peer or the shard hangs.
+
+use super::datagrams::Datagrams;
+use super::drive_probe::DriveProber;
+use super::window::Windows;
+use super::{locked, metrics};
+use crate::control::health;
+use crate::control::member::Member;
+use crate::net::probe;
+use api::v1::{ExaminationOrder, LinkProbe, NodeExamination};
+use proto::control::NodeSummary;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+
+/// The time limit of each test.
+const TEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// The delay before the stream of orders is opened again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The state that concurrent examinations share.
+pub struct Examiner {
+    member: Arc<Member>,
+    windows: Arc<Mutex<Windows>>,
+    datagrams: Datagrams,
+    drives: DriveProber,
+}
+
+impl Examiner {
+    pub fn new(member: Arc<Member>, windows: Arc<Mutex<Windows>>, data_address: SocketAddr) -> Examiner {
+        let datagrams = Datagrams::new(member.node, data_address);
+        Examiner { member, windows, datagrams, drives: DriveProber::default() }
+    }
+
+    /// Receives the leader's orders, executes them on `worker` and delivers the results. Never returns.
+    pub async fn follow_orders(self: Arc<Self>, worker: Handle) {
+        self.member.wait_until_registered().await;
+        loop {
+            if let Some(mut orders) = self.member.metad.examinations().await {
+                while let Ok(Some(order)) = orders.message().await {
+                    let (result, member) = (worker.spawn(self.clone().examine(order)), self.member.clone());
+                    tokio::spawn(async move { member.metad.examined(result.await.ok()?).await });
+                }
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn examine(self: Arc<Self>, order: ExaminationOrder) -> NodeExamination {
+        let (request, start) = (order.request.unwrap_or_default(), Instant::now());
+        let (deadline, mut snapshot) = (start + TEST_TIMEOUT, self.member.snapshot());
+        snapshot.nodes.retain(|node| request.links && node.node != self.member.node);
+        snapshot.drives.retain(|drive| request.drives && drive.serving);
+        // The shard measures its own delay, because the tests keep this thread busy.
+        let asked = crate::sys::now();
+        let (status, links, drives) = tokio::join!(
+            self.member.shard_status(),
+            self.probe_links(order.id, snapshot.nodes, deadline),
+            self.drives.probe(snapshot.drives, deadline),
+        );
+        let mut result = NodeExamination { order: order.id, links, drives, ..NodeExamination::default() };
+        if request.logs {
+            result.log = daemon::logging::recent();
+        }
+        let Some(status) = status else {
+            result.problems.push(health::SHARD_UNRESPONSIVE.into());
+            result.event_loop_delay_seconds = crate::control::member::SHARD_TIMEOUT.as_secs_f64();
+            return result;
+        };
+        result.event_loop_delay_seconds = Duration::from_nanos(status.now.since(asked).0).as_secs_f64();
+        result.problems = health::problems(&self.member, &status);
+        (result.volume, result.volume_recent) =
+            locked(&self.windows).volume(&status, &request.volume).unzip();
+        if request.logs {
+            result.metrics = metrics::page(&self.member, &status);
+        }
+        result
+    }
+
+    async fn probe_links(&self, order: u64, peers: Vec<NodeSummary>, deadline: Instant) -> Vec<LinkProbe> {
+        if peers.is_empty() {
+            return Vec::new();
+        }
+        let (exchange, mut tasks) =
+            (self.datagrams.begin(order, peers.iter().map(|peer| peer.node)), JoinSet::new());
+        for NodeSummary { node, address, .. } in peers {
+            let (tls, exchange) = (self.member.metad.tls().clone(), exchange.clone());
+            tasks.spawn(async move {
+                let result = match resolve(&address, deadline).await {
+                    Ok(resolved) => {
+                        exchange.send_to(resolved);
+                        probe::probe(&tls, node, resolved, deadline).await
+                    }
+                    Err(error) => {
+                        LinkProbe { small_error: error.clone(), large_error: error, ..Default::default() }
+                    }
+                };
+                LinkProbe { peer: node.0, address, ..result }
+            });
+        }
+        let mut links = exchange.run_during(tasks.join_all(), deadline).await;
+        links.sort_by_key(|link| link.peer);
+        links
+    }
+}
+
+async fn resolve(address: &str, deadline: Instant) -> Result<SocketAddr, String> {
+    let name: daemon::Address = address.parse()?;
+    match timeout_at(deadline, tokio::task::spawn_blocking(move || name.resolve())).await {
+        Ok(Ok(result)) => result.map_err(|error| error.to_string()),
+        _ => Err(format!("cannot resolve {address}: the name server does not respond")),
+    }
+}

@@ -1,0 +1,61 @@
+//! Serves `/metrics` on `metrics_address`, to clients that have an API token.
+
+use super::metrics;
+use crate::control::member::Member;
+use api::https::Client;
+use api::listener::Listener;
+use api::tokens::{Authenticator, Rejection};
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::http::header::WWW_AUTHENTICATE;
+use axum::response::{IntoResponse, Response};
+use std::sync::Arc;
+use tokio::runtime::Handle;
+
+struct Site {
+    member: Arc<Member>,
+    tokens: Authenticator,
+    control: Handle,
+}
+
+/// Runs the server. `control` is the runtime of the control thread.
+pub async fn serve(listener: Listener, member: Arc<Member>, control: Handle) {
+    let tls = member.metad.tls().clone();
+    let site = Arc::new(Site { member, tokens: Authenticator::default(), control });
+    let page = axum::routing::get(move |request: Request| site.clone().metrics(request));
+    let other = || async { (StatusCode::NOT_FOUND, "This port serves only /metrics.\n") };
+    let router = axum::Router::new().route("/metrics", page).fallback(other);
+    if let Err(error) = api::https::serve(listener, move || tls.web_server(), router).await {
+        tracing::error!(%error, "the server on metrics_address has failed");
+    }
+}
+
+impl Site {
+    async fn metrics(self: Arc<Self>, request: Request) -> Response {
+        let (request, _) = request.into_parts();
+        let checked = match api::tokens::bearer(&request.headers) {
+            Some(hash) => {
+                let member = self.member.clone();
+                // A connection to metad belongs to the runtime that opens it, and heartbeats must not depend on this one.
+                let call = async move { member.metad.check_api_token(hash).await };
+                self.tokens.check(hash, async { self.control.spawn(call).await.ok()? }).await
+            }
+            None => Err(Rejection::Invalid),
+        };
+        match checked {
+            Ok(_) => {
+                request.extensions.get().into_iter().for_each(Client::trust);
+                metrics::respond(&self.member).await
+            }
+            Err(Rejection::Invalid) => {
+                let text = "A valid API token is required, in the header \"Authorization: Bearer TOKEN\". Create one \
+                            with: blockctl token create NAME --role read-only\n";
+                (StatusCode::UNAUTHORIZED, [(WWW_AUTHENTICATE, "Bearer")], text).into_response()
+            }
+            Err(Rejection::Unverifiable) => {
+                let text = "The token cannot be checked, because this node cannot reach a metad leader.\n";
+                (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
+            }
+        }
+    }
+}

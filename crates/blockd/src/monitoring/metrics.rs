@@ -1,0 +1,398 @@
+//! Builds the node's `/metrics` page from a status snapshot. `docs/reference/metrics.md` lists the metrics.
+
+use crate::control::Status;
+use crate::control::health::{self, DriveReport, SHARD_UNRESPONSIVE};
+use crate::control::member::{ClusterSnapshot, Member};
+use crate::counters::{IoCounters, Kind, Totals};
+use crate::export::statistics::Series;
+use crate::net::PeerTraffic;
+use api::telemetry::LATENCY_BOUNDS_US;
+use api::v1::DeviceHealth;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use daemon::metrics::Value::{Counter, FloatGauge, Gauge};
+use daemon::metrics::{Labels, Page, Value};
+use proto::control::SessionStatus;
+use proto::{DriveId, NodeId};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Responds with the page, or with status 503 if the shard does not respond.
+pub async fn respond(member: &Arc<Member>) -> Response {
+    let Some(status) = member.shard_status().await else {
+        return (StatusCode::SERVICE_UNAVAILABLE, format!("{SHARD_UNRESPONSIVE}\n")).into_response();
+    };
+    // With many volumes the page has megabytes, and the control thread's heartbeats must not wait for it.
+    let member = member.clone();
+    match tokio::task::spawn_blocking(move || page(&member, &status)).await {
+        Ok(page) => (daemon::metrics::CONTENT_TYPE, page).into_response(),
+        Err(_) => StatusCode::SERVICE_UNAVAILABLE.into_response(),
+    }
+}
+
+/// Returns the text of the page.
+pub(super) fn page(member: &Member, status: &Status) -> String {
+    let expires_ms = member.metad.tls().credential().certificate().expires_ms();
+    render(member.node, expires_ms, status, &health::drives(member, status), &member.snapshot())
+}
+
+fn render(
+    node: NodeId,
+    certificate_expires_ms: u64,
+    status: &Status,
+    drives: &[DriveReport],
+    snapshot: &ClusterSnapshot,
+) -> String {
+    let mut page = Page::default();
+    page.add_process("blockd", crate::VERSION);
+    let expires = Gauge(certificate_expires_ms / 1000);
+    page.add("blockd_certificate_expiry_timestamp_seconds", "When the daemon's certificate expires", expires);
+    let mut gauge = |name, help, value: usize| page.add(name, help, Gauge(value as u64));
+    gauge("blockd_guest_connections", "Connected NBD clients", status.clients);
+    gauge("blockd_guest_requests_in_flight", "Guest requests that have not completed", status.in_flight);
+    gauge("blockd_peer_connections", "Connections to other nodes", status.links);
+    gauge(
+        "blockd_peer_connections_unencrypted",
+        "Peer connections without encryption",
+        status.unencrypted_links,
+    );
+    gauge("blockd_sessions", "Sessions on this node, including maintenance", snapshot.sessions.len());
+    let mut counter = |name, help, total| page.add(name, help, Counter(total));
+    counter("blockd_guest_requests", "Guest requests received", status.requests);
+    counter("blockd_guest_connections_rejected", "NBD clients dropped because of a limit", status.rejected);
+    counter("blockd_handshakes_failed", "Connections that were not authenticated", status.failed_handshakes);
+    counter("blockd_peer_received_bytes", "Bytes received from other nodes", status.link_bytes_in);
+    counter("blockd_peer_sent_bytes", "Bytes sent to other nodes", status.link_bytes_out);
+    counter("blockd_event_loop_iterations", "Iterations of the event loop", status.iterations);
+    counter("blockd_io_uring_enter_calls", "Calls of io_uring_enter", status.enter_calls);
+    let latencies = Kind::ALL
+        .map(|kind| (vec![("kind", kind.name().into())], histogram(&status.completed[kind as usize])));
+    page.add_family("blockd_guest_request_duration_seconds", "Latency of guest requests", latencies);
+    add_volumes(&mut page, &status.volumes);
+    add_drives(&mut page, drives, snapshot);
+    add_device_health(&mut page, drives, snapshot);
+    add_links(&mut page, node, status, snapshot);
+    add_sessions(&mut page, status, &snapshot.sessions);
+    page.render()
+}
+
+fn seconds(nanos: u64) -> f64 {
+    Duration::from_nanos(nanos).as_secs_f64()
+}
+
+fn histogram(totals: &Totals) -> Value {
+    let bounds = LATENCY_BOUNDS_US.iter().map(|micros| *micros as f64 / 1e6).chain([f64::MAX]);
+    Value::Histogram { sum: seconds(totals.latency_ns), buckets: bounds.zip(totals.buckets).collect() }
+}
+
+/// Returns one time series for each kind of operation that has a `value`.
+fn by_kind(
+    labels: &Labels,
+    io: &IoCounters,
+    value: fn(Kind, &Totals) -> Option<Value>,
+) -> Vec<(Labels, Value)> {
+    let labels = |kind: Kind| labels.iter().cloned().chain([("kind", kind.name().into())]).collect();
+    io.by_kind().filter_map(|(kind, totals)| Some((labels(kind), value(kind, totals)?))).collect()
+}
+
+fn add_volumes(page: &mut Page, volumes: &[Series]) {
+    let labels = |series: &Series| vec![("volume", series.volume.clone())];
+    let mut add = |name, help, value: fn(Kind, &Totals) -> Option<Value>| {
+        page.add_family(
+            name,
+            help,
+            volumes.iter().flat_map(|series| by_kind(&labels(series), &series.io, value)),
+        );
+    };
+    add("blockd_volume_requests", "Completed requests", |_, totals| Some(Counter(totals.count())));
+    add("blockd_volume_bytes", "Bytes read or written", |kind, totals| {
+        (kind != Kind::Flush).then_some(Counter(totals.bytes))
+    });
+    add("blockd_volume_errors", "Failed requests", |_, totals| Some(Counter(totals.errors)));
+    add("blockd_volume_request_duration_seconds", "Latency of requests", |_, totals| Some(histogram(totals)));
+    let mut add = |name, help, value: fn(&Series) -> Value| {
+        page.add_family(name, help, volumes.iter().map(|series| (labels(series), value(series))));
+    };
+    add("blockd_volume_requests_in_flight", "Requests that have not completed", |s| {
+        Gauge(s.in_flight.into())
+    });
+    add("blockd_volume_oldest_request_age_seconds", "Age of the oldest request in flight", |series| {
+        FloatGauge(seconds(series.oldest_request.0))
+    });
+}
+
+fn drive_labels(path: &str, id: u64) -> Labels {
+    vec![("path", path.to_owned()), ("drive", DriveId(id).to_string())]
+}
+
+fn add_drives(page: &mut Page, drives: &[DriveReport], snapshot: &ClusterSnapshot) {
+    let mut add = |name, help, value: fn(&DriveReport) -> Value| {
+        page.add_family(name, help, drives.iter().map(|d| (drive_labels(&d.path, d.drive), value(d))));
+    };
+    add("blockd_drive_capacity_bytes", "Size of the drive", |d| Gauge(d.capacity));
+    add("blockd_drive_serving", "1 if the drive is serving", |d| Gauge(d.is_serving().into()));
+    add("blockd_drive_reads", "Read operations", |d| Counter(d.counts.reads));
+    add("blockd_drive_writes", "Write operations", |d| Counter(d.counts.writes));
+    add("blockd_drive_flushes", "Flush operations", |d| Counter(d.counts.flushes));
+    add("blockd_drive_read_bytes", "Bytes read", |d| Counter(d.counts.bytes_read));
+    add("blockd_drive_written_bytes", "Bytes written", |d| Counter(d.counts.bytes_written));
+    add("blockd_drive_journal_bytes", "Size of the journal", |d| Gauge(d.journal.size_bytes));
+    add("blockd_drive_journal_used_bytes", "Journal space in use", |d| Gauge(d.journal.used_bytes));
+    add("blockd_drive_bad_blocks", "Bad blocks that are not repaired yet", |d| {
+        Gauge(d.corruption.bad_blocks)
+    });
+    add("blockd_drive_bad_blocks_found", "Bad blocks detected", |d| Counter(d.corruption.found_blocks));
+    add("blockd_drive_bad_blocks_repaired", "Bad blocks repaired", |d| Counter(d.corruption.repaired_blocks));
+    add("blockd_drive_scrubbed_bytes", "Bytes verified by the scrub", |d| {
+        Counter(d.corruption.scrubbed_bytes)
+    });
+    let used = snapshot.drives.iter().map(|d| (drive_labels(&d.path, d.drive.0), Gauge(d.used)));
+    page.add_family("blockd_drive_used_bytes", "Space allocated to extents", used);
+    let scrubs = snapshot.drives.iter().filter(|d| d.serving);
+    let scrubs =
+        scrubs.map(|d| (drive_labels(&d.path, d.drive.0), FloatGauge(f64::from(d.scrub_percent) / 100.0)));
+    page.add_family("blockd_drive_scrub_progress_ratio", "Progress of the current scrub pass", scrubs);
+    let latencies =
+        |d: &DriveReport| by_kind(&drive_labels(&d.path, d.drive), &d.completed, |_, t| Some(histogram(t)));
+    let latencies = drives.iter().flat_map(latencies);
+    page.add_family(
+        "blockd_drive_operation_duration_seconds",
+        "Latency of the drive's operations",
+        latencies,
+    );
+}
+
+fn add_device_health(page: &mut Page, drives: &[DriveReport], snapshot: &ClusterSnapshot) {
+    let mut add = |name, help, value: fn(&DeviceHealth) -> Option<Value>| {
+        let series = |drive: &DriveReport| {
+            Some((
+                drive_labels(&drive.path, drive.drive),
+                value(snapshot.health.get(&DriveId(drive.drive))?)?,
+            ))
+        };
+        page.add_family(name, help, drives.iter().filter_map(series));
+    };
+    add("blockd_drive_smart_passed", "0 if the device predicts its failure", |h| {
+        Some(Gauge(h.passed?.into()))
+    });
+    add("blockd_drive_wear_ratio", "Used part of the rated endurance", |h| h.wear_ratio.map(FloatGauge));
+    add("blockd_drive_media_errors", "Unrecoverable media errors", |h| h.media_errors.map(Counter));
+    add("blockd_drive_temperature_celsius", "Device temperature", |h| h.temperature_celsius.map(FloatGauge));
+}
+
+fn add_links(page: &mut Page, node: NodeId, status: &Status, snapshot: &ClusterSnapshot) {
+    let mut add = |name, help, value: fn(bool, PeerTraffic) -> Option<Value>| {
+        let series = snapshot.nodes.iter().filter(|peer| peer.node != node).filter_map(|peer| {
+            let traffic = status.peers.get(&peer.node).copied().unwrap_or_default();
+            Some((vec![("peer", peer.name.clone())], value(snapshot.reaches.contains(&peer.node), traffic)?))
+        });
+        page.add_family(name, help, series);
+    };
+    add("blockd_link_up", "1 if the connection to the peer works", |is_up, _| Some(Gauge(is_up.into())));
+    add("blockd_link_round_trip_seconds", "Shortest recent round trip to the peer", |_, traffic| {
+        Some(FloatGauge(traffic.round_trip?.as_secs_f64()))
+    });
+    add("blockd_link_sent_bytes", "Bytes sent to the peer", |_, traffic| Some(Counter(traffic.sent)));
+    add("blockd_link_received_bytes", "Bytes received from the peer", |_, t| Some(Counter(t.received)));
+}
+
+fn add_sessions(page: &mut Page, status: &Status, sessions: &[SessionStatus]) {
+    let clients =
+        status.exports.iter().map(|e| (vec![("volume", e.volume.clone())], Gauge(e.clients as u64)));
+    page.add_family("blockd_export_connections", "Clients that have a volume open", clients);
+
+    let labels = |session: &SessionStatus| {
+        let volume = status.session_names.get(&session.branch).cloned().unwrap_or_default();
+        vec![("branch", session.branch.0.to_string()), ("volume", volume)]
+    };
+    let mut add = |name, help, value: fn(&SessionStatus) -> u64| {
+        page.add_family(name, help, sessions.iter().map(|session| (labels(session), Gauge(value(session)))));
+    };
+    add("blockd_session_degraded_chunks", "Chunks with a replica out of sync", |s| s.degraded_chunks.into());
+    add("blockd_session_resync_remaining_bytes", "Bytes still to compare or transfer", |s| s.resync_left);
+
+    let waiting = |mut labels: Labels, reason: &str| {
+        labels.push(("reason", reason.into()));
+        (labels, Gauge(1))
+    };
+    let blocked =
+        sessions.iter().filter_map(|session| Some(waiting(labels(session), session.waiting.as_ref()?)));
+    // Several attachments can wait for the same name, and a time series must not be repeated.
+    let attaching: BTreeSet<&String> = status.attaching.iter().map(|pending| &pending.volume).collect();
+    let attaching = attaching
+        .into_iter()
+        .map(|volume| waiting(vec![("branch", String::new()), ("volume", volume.clone())], "attaching"));
+    page.add_family("blockd_session_waiting", "1 while I/O is blocked, by reason", blocked.chain(attaching));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn drive(path: &str, state: &'static str) -> DriveReport {
+        DriveReport {
+            drive: 7,
+            path: path.into(),
+            capacity: 10,
+            state,
+            reason: String::new(),
+            state_age: std::time::Duration::ZERO,
+            counts: crate::shard::drives::DriveCounts::default(),
+            completed: IoCounters::default(),
+            journal: node::JournalUsage { used_bytes: 3, size_bytes: 9 },
+            corruption: node::CorruptionCounters {
+                bad_blocks: 4,
+                found_blocks: 6,
+                repaired_blocks: 2,
+                scrubbed_bytes: 0,
+            },
+        }
+    }
+
+    fn waiting() -> proto::control::SessionStatus {
+        proto::control::SessionStatus {
+            branch: proto::BranchId(3),
+            epoch: proto::Epoch(1),
+            kind: proto::control::SessionKind::Guest,
+            state: proto::control::SessionState::Serving,
+            generation: proto::Generation::FIRST,
+            resync_left: 0,
+            resync_moved: 0,
+            resync_rate: 0,
+            degraded_chunks: 0,
+            waiting: Some("lease".into()),
+            job: None,
+            size: 0,
+            settings_revision: 0,
+        }
+    }
+
+    /// Renders a page on which every metric has at least one time series.
+    fn full_page() -> String {
+        let mut status = Status {
+            exports: vec![crate::control::ExportStatus {
+                volume: "v1".into(),
+                branch: Some(proto::BranchId(3)),
+                clients: 2,
+                in_flight: 0,
+            }],
+            attaching: vec![node::PendingAttachment {
+                volume: "v2".into(),
+                kind: proto::control::SessionKind::Guest,
+                since: proto::Time(1),
+                reason: String::new(),
+                exports: 1,
+                queued_requests: 4,
+            }],
+            ..Status::default()
+        };
+        status.completed[0].record(proto::Span::micros(70), Some(0));
+        status.completed[0].record(proto::Span::secs(40), Some(0));
+        status.session_names.insert(proto::BranchId(3), "v1".into());
+        let mut series = Series::default();
+        (series.volume, series.oldest_request) = ("v1".into(), proto::Span::millis(1500));
+        series.io.record(Kind::Write, proto::Span::micros(70), Some(4096));
+        series.io.record(Kind::Write, proto::Span::micros(70), None);
+        status.volumes.push(series);
+        let round_trip = Some(Duration::from_micros(250));
+        status.peers.insert(NodeId(2), PeerTraffic { sent: 8, received: 9, round_trip });
+        let node = |id| proto::control::NodeSummary {
+            node: NodeId(id),
+            name: format!("host{id}"),
+            address: String::new(),
+            up: true,
+        };
+        let health = DeviceHealth {
+            passed: Some(true),
+            wear_ratio: Some(0.25),
+            media_errors: Some(3),
+            temperature_celsius: Some(40.0),
+            ..DeviceHealth::default()
+        };
+        let heartbeat = proto::control::DriveStatus {
+            drive: DriveId(7),
+            failed: false,
+            serving: true,
+            capacity: 10,
+            used: 5,
+            grown_by: 0,
+            free_replica_slots: 1,
+            path: "/dev/c".into(),
+            in_doubt: Vec::new(),
+            uncompared: Vec::new(),
+            bad_blocks: Vec::new(),
+            scrub_percent: 50,
+            largest: Vec::new(),
+        };
+        let snapshot = ClusterSnapshot {
+            sessions: vec![waiting()],
+            drives: vec![heartbeat],
+            nodes: [1, 2, 3].map(node).into(),
+            reaches: vec![NodeId(2)],
+            health: [(DriveId(7), health)].into(),
+            ..Default::default()
+        };
+        render(
+            NodeId(1),
+            5000,
+            &status,
+            &[drive("/dev/a\"b", "serving"), drive("/dev/c", "rolled-back")],
+            &snapshot,
+        )
+    }
+
+    #[test]
+    fn the_page_and_the_reference_have_the_same_metrics() {
+        let reference = include_str!("../../../../docs/reference/metrics.md");
+        let page = full_page();
+        assert_eq!(daemon::metrics::undocumented(&page, reference), [""; 0]);
+        let is_ours =
+            |section: &&str| section.starts_with("blockd\n") || section.starts_with("Every daemon\n");
+        let rows = reference.split("\n## ").filter(is_ours).flat_map(str::lines);
+        let names = rows.filter_map(|row| row.strip_prefix("| `")?.split('`').next());
+        for name in names.filter(|name| name.contains('_')) {
+            assert!(page.contains(&format!("# TYPE {name} ")), "{name}");
+        }
+    }
+
+    #[test]
+    fn every_sample_has_a_type_and_labels_are_escaped() {
+        let page = full_page();
+        for want in [
+            "blockd_drive_serving{path=\"/dev/a\\\"b\",drive=\"0000000000000007\"} 1\n",
+            "blockd_drive_serving{path=\"/dev/c\",drive=\"0000000000000007\"} 0\n",
+            "blockd_drive_journal_bytes{path=\"/dev/c\",drive=\"0000000000000007\"} 9\n",
+            "blockd_drive_journal_used_bytes{path=\"/dev/c\",drive=\"0000000000000007\"} 3\n",
+            "blockd_drive_bad_blocks{path=\"/dev/c\",drive=\"0000000000000007\"} 4\n",
+            "blockd_drive_bad_blocks_repaired_total{path=\"/dev/c\",drive=\"0000000000000007\"} 2\n",
+            "blockd_drive_scrub_progress_ratio{path=\"/dev/c\",drive=\"0000000000000007\"} 0.5\n",
+            "blockd_drive_wear_ratio{path=\"/dev/c\",drive=\"0000000000000007\"} 0.25\n",
+            "blockd_volume_requests_total{volume=\"v1\",kind=\"write\"} 2\n",
+            "blockd_volume_bytes_total{volume=\"v1\",kind=\"write\"} 4096\n",
+            "blockd_volume_errors_total{volume=\"v1\",kind=\"write\"} 1\n",
+            "blockd_volume_oldest_request_age_seconds{volume=\"v1\"} 1.5\n",
+            "blockd_link_up{peer=\"host2\"} 1\nblockd_link_up{peer=\"host3\"} 0\n",
+            "blockd_link_round_trip_seconds{peer=\"host2\"} 0.00025\n",
+            "blockd_session_degraded_chunks{branch=\"3\",volume=\"v1\"} 0\n",
+            "blockd_export_connections{volume=\"v1\"} 2\n",
+            "blockd_session_waiting{branch=\"3\",volume=\"v1\",reason=\"lease\"} 1\n",
+            "blockd_session_waiting{branch=\"\",volume=\"v2\",reason=\"attaching\"} 1\n",
+            "blockd_guest_request_duration_seconds_bucket{le=\"0.00005\",kind=\"read\"} 0\n",
+            "blockd_guest_request_duration_seconds_bucket{le=\"0.0001\",kind=\"read\"} 1\n",
+            "blockd_guest_request_duration_seconds_bucket{le=\"30.0\",kind=\"read\"} 1\n",
+            "blockd_guest_request_duration_seconds_bucket{le=\"+Inf\",kind=\"read\"} 2\n",
+            "blockd_guest_request_duration_seconds_sum{kind=\"read\"} 40.00007\n",
+            "blockd_guest_request_duration_seconds_count{kind=\"read\"} 2\n",
+            "blockd_guest_request_duration_seconds_count{kind=\"flush\"} 0\n",
+        ] {
+            assert!(page.contains(want), "{want}{page}");
+        }
+        for line in page.lines().filter(|l| !l.starts_with('#')) {
+            let name = line.split(['{', ' ']).next().unwrap();
+            let family = ["_bucket", "_sum", "_count"].iter().find_map(|end| name.strip_suffix(end));
+            let histogram = family.is_some_and(|n| page.contains(&format!("# TYPE {n} histogram")));
+            assert!(histogram || page.contains(&format!("# TYPE {name} ")), "{line}");
+        }
+    }
+}
