@@ -56,6 +56,7 @@ fn the_package_keeps_its_promises_on_debian_12_and_13() -> Result<()> {
             host.install(&hosts::package()?)?;
             host.sh("[ $(systemctl is-active metad blockd blockd.socket | grep -c inactive) = 3 ]")?;
             host.sh("systemd-analyze verify --man=no metad.service blockd.service blockd.socket")?;
+            host.sh("systemd-analyze verify --man=no blockd-smart.service blockd-smart.timer")?;
             host.sh("zgrep -q EXAMPLES /usr/share/man/man1/blockctl-volume-create.1.gz")?;
             host.sh(&format!("blockctl cluster init --address {}", host.address()))?;
             host.sh(&format!("blockctl drive add {} --yes", host.drives()[0]))?;
