@@ -19,17 +19,17 @@ scrape_configs:
       credentials_file: blockd/token
 
     # Each metad lists all daemons, and Prometheus merges the lists. With three of them, discovery also works if
-    # Prometheus starts while a metad is down.
+    # Prometheus starts while a metad is down. Keep `type`, for which Prometheus 2.42 has no default here.
     http_sd_configs:
       - url: https://10.0.0.1:7443/prometheus/targets
         tls_config: {ca_file: blockd/ca.pem}
-        authorization: {credentials_file: blockd/token}
+        authorization: {type: Bearer, credentials_file: blockd/token}
       - url: https://10.0.0.2:7443/prometheus/targets
         tls_config: {ca_file: blockd/ca.pem}
-        authorization: {credentials_file: blockd/token}
+        authorization: {type: Bearer, credentials_file: blockd/token}
       - url: https://10.0.0.3:7443/prometheus/targets
         tls_config: {ca_file: blockd/ca.pem}
-        authorization: {credentials_file: blockd/token}
+        authorization: {type: Bearer, credentials_file: blockd/token}
 
     metric_relabel_configs:
       # blockd_build_info repeats the target's label `daemon`, which Prometheus would keep under this name.
