@@ -711,4 +711,34 @@ pub const ERRORS: &[Entry] = entries! {
     /// A metad serves the dashboard once it belongs to a cluster, unless its `metad.toml` has `web_address = "off"`
     /// or another program uses the port. `blockctl cluster versions` shows metads that are too old to have one.
     E2602 "Dashboard is not available"
+
+    /// The HTTP API and the metrics pages need the header `Authorization: Bearer TOKEN`. Create a token with
+    /// `blockctl token create`. A dashboard session also ends after a day, and when its metad restarts.
+    E2610 "Token is missing or invalid"
+
+    /// A read-only token cannot change the cluster. `blockctl token list` shows the role of each token.
+    E2611 "Token lacks the permission"
+
+    /// A change that is authenticated by the dashboard's cookie must come from the dashboard's own page. Programs
+    /// must send a token in the `Authorization` header instead.
+    E2612 "Request from another origin"
+
+    /// The path, the query or the JSON body of an HTTP request is invalid, has an unknown field or is too large.
+    /// The cause names the problem. A body needs the header `Content-Type: application/json`.
+    E2613 "Malformed HTTP request"
+
+    /// The HTTP API has no such path, or the path does not support the method. `/api/v1/openapi.json` lists the
+    /// routes.
+    E2614 "Unknown HTTP route"
+
+    /// One metad serves at most 128 event streams, and each open dashboard uses one. Close some, or use another
+    /// metad.
+    E2615 "Too many event streams"
+
+    /// A standby metad has no copy of the tokens. Without a leader, it accepts only those that it has seen before.
+    /// Use the dashboard of a voter, or restore the quorum.
+    E2616 "Token cannot be checked"
+
+    /// `blockctl doctor --bundle` writes only to a new file. Choose another name, or delete the old bundle.
+    E2640 "Support bundle already exists"
 };

@@ -1,0 +1,100 @@
+// The client of the HTTP API, and what all pages know about the login and the cluster.
+
+const RETRY_MS = 3000;
+/** The server sends an overview every few seconds, even without a leader. */
+const SILENCE_MS = 15000;
+
+export const state = {
+  /** The response of `/session`, or null while nobody is logged in. */
+  login: null,
+  /** The latest overview. */
+  overview: null,
+  /** When the connection to metad was lost, or null. */
+  lostMs: null,
+  /** How far the cluster's clock is ahead of the browser's. */
+  clockOffsetMs: 0,
+};
+
+/** Dispatches `change` when `state` has changed or the user has changed the cluster, and `logout`. */
+export const changes = new EventTarget();
+export const notify = (type = 'change') => changes.dispatchEvent(new Event(type));
+
+/** Returns the time on the cluster's clock. */
+export const now = () => Date.now() + state.clockOffsetMs;
+
+/** A template tag that encodes its values for a URL. */
+export const path = (strings, ...values) => String.raw(strings, ...values.map(encodeURIComponent));
+
+/** Returns a query string without the parameters that are empty. */
+export function query(parameters) {
+  const text = new URLSearchParams(Object.entries(parameters).filter(([, value]) => value)).toString();
+  return text && `?${text}`;
+}
+
+/** Sends a request. It rejects with an object that has `message`, `cause` and `remedy`. */
+export async function request(method, target, body, headers = {}) {
+  let response, json;
+  try {
+    response = await fetch(`/api/v1${target}`, {
+      method,
+      headers: body ? { ...headers, 'content-type': 'application/json' } : headers,
+      body: body && JSON.stringify(body),
+      signal: AbortSignal.timeout(60000),
+    });
+    json = response.status === 204 ? null : await response.json();
+  } catch {
+    const remedy = method === 'GET' ? '' : 'check whether the request took effect before you repeat it';
+    throw { message: 'metad did not respond', remedy };
+  }
+  if (response.status === 401 && state.login) notify('logout');
+  if (!response.ok) throw { ...json, status: response.status };
+  return json;
+}
+
+export const get = (target) => request('GET', target);
+
+let stream, timer;
+
+/** Follows the event stream until `unfollow` is called, and reconnects when it breaks. */
+export function follow() {
+  unfollow();
+  stream = new EventSource('/api/v1/stream');
+  timer = setTimeout(recover, SILENCE_MS);
+  stream.onerror = recover;
+  stream.addEventListener('overview', (message) => {
+    clearTimeout(timer);
+    timer = setTimeout(recover, SILENCE_MS);
+    receive(JSON.parse(message.data));
+  });
+}
+
+export function unfollow() {
+  stream?.close();
+  clearTimeout(timer);
+}
+
+function receive(overview) {
+  if (overview.cluster && !overview.outage) state.clockOffsetMs = overview.cluster.time_ms - Date.now();
+  Object.assign(state, { overview, lostMs: null });
+  notify();
+}
+
+/** Finds out why the stream has ended. If the server has no stream to spare, the retries amount to polling. */
+async function recover() {
+  unfollow();
+  const markLost = () => {
+    state.lostMs ??= now();
+    notify();
+  };
+  // Requests to a host that has vanished take long to fail.
+  const slow = setTimeout(markLost, RETRY_MS);
+  try {
+    if (!(await get('/session')).name) return notify('logout');
+    receive(await get('/overview'));
+  } catch {
+    markLost();
+  } finally {
+    clearTimeout(slow);
+  }
+  if (state.login) timer = setTimeout(follow, RETRY_MS);
+}

@@ -1,0 +1,213 @@
+// Charts of the history, drawn by uPlot.
+
+import { get, query } from './api.js';
+import { h, patch } from './dom.js';
+import * as format from './format.js';
+import { segments } from './widgets.js';
+
+const BINARY_STEPS = Array.from({ length: 60 }, (_, power) => 2 ** power);
+export const RANGE_LABELS = { live: 'Live', hour: 'Hour', day: 'Day', month: 'Month', year: 'Year' };
+
+/** Returns the pixels that a label of the time axis needs. Those of a short period include the seconds. */
+const timeSpace = (plot, axis, min, max) => (max - min < 180e3 ? 68 : 46);
+
+function timeLabels(plot, ticks, axis, space, step) {
+  return ticks.map((ms) => {
+    const clock = format.timestamp(ms).slice(11, step < 60e3 ? 19 : 16);
+    const isDate = step >= 86400e3 || clock === '00:00';
+    return isDate ? new Date(ms).toLocaleDateString('en', { month: 'short', day: 'numeric' }) : clock;
+  });
+}
+
+/** A time chart with a legend, which shows the values under the pointer or else the latest ones. */
+export class Chart {
+  #canvas = Object.assign(document.createElement('div'), { className: 'plot' });
+  #legend = Object.assign(document.createElement('div'), { className: 'legend' });
+  #observer = new ResizeObserver(() => this.#draw());
+  #options;
+  #plot;
+  #history;
+  #theme;
+
+  /**
+   * Each of `series` has the `field` of the history, a `label`, the name of a CSS `color`, and optionally `filled` or
+   * `dashed`. `unit` formats a value, and the vertical axis reaches at least `floor`.
+   */
+  constructor(options) {
+    this.#options = options;
+    this.#observer.observe(this.#canvas);
+  }
+
+  view(history) {
+    // A canvas does not follow the style sheet, so another theme needs a new plot.
+    const theme = getComputedStyle(document.body).color;
+    if (theme !== this.#theme) {
+      this.#plot?.destroy();
+      this.#plot = null;
+    }
+    if (history !== this.#history || !this.#plot) {
+      [this.#history, this.#theme] = [history, theme];
+      this.#draw();
+    }
+    return h('div.chart', this.#canvas, this.#legend);
+  }
+
+  close() {
+    this.#observer.disconnect();
+    this.#plot?.destroy();
+  }
+
+  #draw() {
+    const size = { width: this.#canvas.clientWidth, height: this.#canvas.clientHeight };
+    if (!size.width || !this.#history) return;
+    const data = [this.#history.time_ms, ...this.#options.series.map(({ field }) => this.#history[field])];
+    this.#plot ??= new uPlot({ ...size, ...this.#configuration() }, data, this.#canvas);
+    this.#plot.setSize(size);
+    this.#plot.setData(data);
+    this.#drawLegend();
+  }
+
+  #color(name, opacity = 1) {
+    this.#canvas.style.color = `var(--${name})`;
+    return getComputedStyle(this.#canvas).color.replace(/^rgb\((.*)\)$/, `rgba($1, ${opacity})`);
+  }
+
+  /** A young history fills the chart instead of being squeezed into its right edge. */
+  #timeRange() {
+    const { time_ms: times, step_seconds: step } = this.#history;
+    const end = times.at(-1) ?? Date.now();
+    return [Math.min(times[0] ?? end, end - 12e3 * step), end];
+  }
+
+  #configuration() {
+    const { series, unit, floor, binary } = this.#options;
+    const axis = {
+      stroke: this.#color('muted'),
+      font: `11px ${getComputedStyle(document.body).fontFamily}`,
+      ticks: { show: false },
+    };
+    const line = ({ color, filled, dashed }) => ({
+      stroke: this.#color(color),
+      fill: filled ? this.#color(color, 0.09) : undefined,
+      dash: dashed ? [4, 4] : undefined,
+      width: dashed ? 1.25 : 1.75,
+      // A value between two gaps has no line.
+      points: { show: false, size: 4, filter: (plot, index) => isolated(plot.data[index]) },
+    });
+    const values = (plot, ticks) => ticks.map((tick) => (tick ? unit(tick) : '0'));
+    const size = (plot, labels) => 14 + 6.2 * Math.max(3, ...(labels ?? []).map((label) => label.length));
+    return {
+      ms: 1,
+      padding: [8, 14, 0, 0],
+      legend: { show: false },
+      cursor: { y: false, drag: { x: false, y: false }, sync: { key: this.#options.group } },
+      scales: {
+        x: { range: () => this.#timeRange() },
+        y: { range: (plot, min, max) => [0, Math.max(floor, max * 1.12)] },
+      },
+      axes: [
+        { ...axis, size: 26, space: timeSpace, grid: { show: false }, values: timeLabels },
+        {
+          ...axis,
+          size,
+          space: 28,
+          grid: { stroke: this.#color('line'), width: 1 },
+          values,
+          incrs: binary ? BINARY_STEPS : undefined,
+        },
+      ],
+      series: [{}, ...series.map(line)],
+      hooks: { setCursor: [() => this.#drawLegend()] },
+    };
+  }
+
+  #drawLegend() {
+    const { series, unit } = this.#options;
+    const history = this.#history;
+    const hovered = this.#plot?.cursor.idx ?? null;
+    const entry = ({ field, label, color, dashed }) => {
+      const value = history[field].at(hovered ?? history.latest ?? -1) ?? null;
+      const swatch = h('i', { class: dashed && 'dashed', style: { color: `var(--${color})` } });
+      return (
+        history[field].some((other) => other !== null) &&
+        h('span', swatch, label, h('b', value === null ? format.NONE : unit(value)))
+      );
+    };
+    const at = history.time_ms[hovered];
+    patch(this.#legend, series.map(entry), at && h('time', format.timestamp(at)));
+  }
+}
+
+function isolated(values) {
+  const isGap = (index) => (values[index] ?? null) === null;
+  return [...values.keys()].filter((index) => !isGap(index) && isGap(index - 1) && isGap(index + 1));
+}
+
+/** Fetches a history no more often than it changes visibly. */
+export class History {
+  data = null;
+  #target;
+  #expiresMs = 0;
+
+  async load(target) {
+    if (target === this.#target && Date.now() < this.#expiresMs) return;
+    this.data = await get(target);
+    this.#target = target;
+    this.#expiresMs = Date.now() + 1000 * Math.min(this.data.step_seconds - 2, 60);
+  }
+}
+
+/** The range that the user has chosen last. It carries over to other pages. */
+let ioRange = 'live';
+
+/** The charts of IOPS, throughput and latency. `subject` has the query parameter that selects whose I/O they show. */
+export class IoCharts {
+  #subject;
+  #history = new History();
+  #charts;
+
+  constructor(subject = {}) {
+    const pair = (field, filled) => [
+      { field: `read_${field}`, label: 'Read', color: 'read', filled },
+      { field: `write_${field}`, label: 'Write', color: 'write', filled },
+    ];
+    const p99 = { field: 'p99_latency_seconds', label: 'p99', color: 'muted', dashed: true };
+    this.#subject = subject;
+    this.#charts = [
+      { series: pair('iops', true), unit: format.iops, floor: 10 },
+      { series: pair('bytes_per_second', true), unit: format.throughput, floor: 2 ** 16, binary: true },
+      { series: [...pair('latency_seconds', false), p99], unit: format.latency, floor: 2e-4 },
+    ].map((options) => new Chart({ ...options, group: 'io' }));
+  }
+
+  load() {
+    return this.#history.load(`/history/io${query({ ...this.#subject, range: ioRange })}`);
+  }
+
+  rangePicker(reload) {
+    return segments('Period of the I/O charts', Object.entries(RANGE_LABELS).slice(0, 4), ioRange, (range) => {
+      ioRange = range;
+      reload();
+    });
+  }
+
+  /** `io` has the current rates, or is null if they are unknown. */
+  view(io) {
+    const current = (value, unit) => (io ? unit(value(io)) : format.NONE);
+    const figures = [
+      ['IOPS', current(format.totalIops, format.iops)],
+      ['Throughput', current(format.totalThroughput, format.throughput)],
+      ['Latency', current(format.meanLatency, format.latency)],
+    ];
+    const panel = ([title, figure], index) => {
+      const [number, unit] = figure.split(' ');
+      const header = h('header', h('h2', title), h('p.figure', number, unit && h('small', ` ${unit}`)));
+      return h('section.card', header, this.#charts[index].view(this.#history.data));
+    };
+    return h('div.columns.three', { key: 'charts' }, figures.map(panel));
+  }
+
+  close() {
+    this.#charts.forEach((chart) => chart.close());
+  }
+}

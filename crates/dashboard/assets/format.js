@@ -1,0 +1,73 @@
+// Formats numbers and times. Sizes use binary units, as blockctl does.
+
+import { now } from './api.js';
+
+/** Stands for a value that is unknown or does not apply. */
+export const NONE = '–';
+
+/** Rounds to three significant digits, or to an integer if that has more. */
+const digits = (value) => String(Math.abs(value) >= 100 ? Math.round(value) : Number(value.toPrecision(3)));
+
+export const integer = (value) => Math.round(value).toLocaleString('en');
+export const count = (value, noun) => `${integer(value)} ${noun}${value === 1 ? '' : 's'}`;
+export const percent = (ratio) => (ratio > 0 && ratio < 0.01 ? '<1%' : `${Math.round(ratio * 100)}%`);
+
+export function bytes(value) {
+  if (value === null) return NONE;
+  const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB', 'EiB'];
+  const power = value < 1 ? 0 : Math.floor(Math.log2(value) / 10);
+  return `${digits(power ? value / 1024 ** power : Math.round(value))} ${units[power]}`;
+}
+
+export const throughput = (value) => `${bytes(value)}/s`;
+
+export function iops(value) {
+  if (value >= 1e6) return `${digits(value / 1e6)}M`;
+  if (value >= 1e4) return `${digits(value / 1e3)}k`;
+  return value >= 10 ? integer(value) : String(Number(value.toFixed(2)));
+}
+
+export function latency(seconds) {
+  if (seconds === null) return NONE;
+  if (seconds < 1e-3) return `${Math.round(seconds * 1e6)} µs`;
+  return seconds < 1 ? `${digits(seconds * 1e3)} ms` : `${digits(seconds)} s`;
+}
+
+export function duration(seconds) {
+  const units = [
+    ['year', 365 * 86400],
+    ['day', 86400],
+    ['hour', 3600],
+    ['minute', 60],
+  ];
+  const [unit, length] = units.find(([, length]) => seconds >= 1.5 * length) ?? ['second', 1];
+  return count(Math.max(0, Math.round(seconds / length)), unit);
+}
+
+export const since = (ms) => duration((now() - ms) / 1000);
+export const ago = (ms) => (now() - ms < 5000 ? 'just now' : `${since(ms)} ago`);
+
+const pad = (number) => String(number).padStart(2, '0');
+
+/** Returns the local date and time, such as `2026-03-01 14:05:09`. */
+export function timestamp(ms) {
+  const at = new Date(ms);
+  const date = [at.getFullYear(), at.getMonth() + 1, at.getDate()].map(pad).join('-');
+  return `${date} ${[at.getHours(), at.getMinutes(), at.getSeconds()].map(pad).join(':')}`;
+}
+
+/** Capitalizes a message from the server, unless it starts with the name of a program. */
+export const sentence = (text) =>
+  /^(blockctl|blockd|metad) /.test(text) ? text : text.replace(/^./, (c) => c.toUpperCase());
+
+/** Orders objects by their `node`, with n2 before n10. */
+export const byNode = (a, b) => a.node.localeCompare(b.node, 'en', { numeric: true });
+
+export const totalIops = (io) => io.read_iops + io.write_iops;
+export const totalThroughput = (io) => io.read_bytes_per_second + io.write_bytes_per_second;
+
+/** Returns the mean latency of reads and writes, or null if there were none. */
+export function meanLatency(io) {
+  const seconds = io.read_iops * io.read_latency_seconds + io.write_iops * io.write_latency_seconds;
+  return totalIops(io) ? seconds / totalIops(io) : null;
+}

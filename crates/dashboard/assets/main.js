@@ -1,0 +1,250 @@
+// The frame around the pages: the login, the navigation, and the loop that keeps the current page up to date.
+//
+// A module in pages/ exports `open(context)`, which returns an object with:
+//   title        the name of the page
+//   load()       fetches the page's data; it is called after every overview, and never twice at once
+//   view()       describes the content; it is called only once `load` has succeeded
+//   needsLeader  true if `load` cannot work without a quorum
+//   close()      optionally releases the page's resources
+
+import { changes, follow, get, notify, request, state, unfollow } from './api.js';
+import { toast } from './dialog.js';
+import { h, patch } from './dom.js';
+import * as format from './format.js';
+import * as events from './pages/events.js';
+import * as jobs from './pages/jobs.js';
+import { loginPage } from './pages/login.js';
+import * as nodes from './pages/nodes.js';
+import * as overview from './pages/overview.js';
+import * as trash from './pages/trash.js';
+import * as volume from './pages/volume.js';
+import * as volumes from './pages/volumes.js';
+import { empty, failure, heading, icon, notice, tone } from './widgets.js';
+
+const SECTIONS = {
+  overview: 'Overview',
+  volumes: 'Volumes',
+  nodes: 'Nodes and drives',
+  jobs: 'Jobs',
+  events: 'Events',
+  trash: 'Trash',
+};
+/** The module for each address. A final slash stands for a name. */
+const PAGES = new Map(
+  Object.entries({
+    overview,
+    volumes,
+    'volumes/': volume,
+    nodes,
+    'nodes/': nodes,
+    'drives/': nodes,
+    jobs,
+    events,
+    trash,
+  }),
+);
+
+const root = document.getElementById('app');
+const prefersDark = matchMedia('(prefers-color-scheme: dark)');
+/** The open page, and the state of its loading. */
+let current = null;
+let loginError = null;
+
+/** Returns the part of the URL that selects the page. */
+const address = () => location.hash.split('?')[0];
+
+function navigate() {
+  const [, kind, name, search] = /^#\/([^/?]*)\/?([^?]*)\??(.*)$/.exec(location.hash) ?? [];
+  const module = PAGES.get(name ? `${kind}/` : kind) ?? overview;
+  const section = module === overview ? 'overview' : module === nodes ? 'nodes' : kind;
+  current?.page.close?.();
+  const page = module.open({ kind, name, parameters: new URLSearchParams(search), reload });
+  current = { section, address: address(), page };
+  reload();
+  scrollTo(0, 0);
+}
+
+/** Draws the page, loads its data, and draws it again. */
+async function reload() {
+  const visit = current;
+  if (!visit) return;
+  draw();
+  const canLoad = state.overview?.cluster && !state.lostMs && !(state.overview.outage && visit.page.needsLeader);
+  visit.isOutdated = true;
+  // An open dialog may delete what the page shows, and then leads to another page.
+  const isInUse = !document.hidden && !document.querySelector('dialog[open]') && visit.address === address();
+  if (visit.isLoading || !canLoad || !isInUse) return;
+  Object.assign(visit, { isLoading: true, isOutdated: false });
+  try {
+    await visit.page.load();
+    Object.assign(visit, { isLoaded: true, error: null });
+  } catch (error) {
+    if (error instanceof Error) reportError(error);
+    Object.assign(visit, { isLoaded: visit.isLoaded && error.status !== 404, error });
+  }
+  visit.isLoading = false;
+  if (visit === current) (visit.isOutdated ? reload : draw)();
+}
+
+function draw() {
+  if (!current) {
+    document.title = 'Log in · blockd';
+    return patch(root, loginPage(logIn, loginError));
+  }
+  const mark = state.lostMs || (state.overview && state.overview.health !== 'HEALTH_OK') ? '(!) ' : '';
+  document.title = `${mark}${current.page.title} · ${state.overview?.cluster?.name ?? 'blockd'}`;
+  const warning = banner();
+  const skip = h('button.skip', { onclick: () => root.querySelector('main').focus() }, 'Skip to the content');
+  const page = h('div.page', { key: current.address, class: warning && 'outdated' }, content(warning));
+  patch(root, skip, sidebar(), h('main', { tabindex: -1 }, warning, page));
+}
+
+function content(warning) {
+  const { page, isLoaded, error } = current;
+  const problem = !warning && error && failure(error);
+  if (isLoaded && state.overview.cluster) return [problem, page.view()];
+  const unavailable =
+    warning &&
+    h('div.card', empty('warn', 'Not available now', 'This page loads by itself when the cluster responds again.'));
+  return [null, heading({ title: page.title }), problem, unavailable];
+}
+
+/** Tells the user that the page is not live. */
+function banner() {
+  const { outage, cluster } = state.overview ?? {};
+  const age = cluster && `The figures below are from ${format.ago(cluster.time_ms)}.`;
+  if (state.lostMs) {
+    const others = (cluster?.metads ?? []).filter(
+      ({ name, dashboard }) => name !== state.overview.host && dashboard?.startsWith('https://'),
+    );
+    const links = others.map(({ name, dashboard }, index) => [index > 0 && ', ', h('a', { href: dashboard }, name)]);
+    return notice(
+      'error',
+      'The connection to metad is lost',
+      ['Reconnecting. ', age],
+      links.length > 0 && ['Other dashboards: ', links],
+    );
+  }
+  if (!outage) return null;
+  return notice(
+    'error',
+    'The cluster has no quorum, or this metad is cut off',
+    outage.text,
+    `What to do: ${outage.action}.`,
+    age,
+  );
+}
+
+function sidebar() {
+  const cluster = state.overview?.cluster;
+  const counter = (count, color) => count > 0 && h('span.counter', { class: color }, format.integer(count));
+  const counters = cluster && {
+    overview: counter(cluster.checks.length, tone(state.overview.health)),
+    volumes: counter(cluster.volumes_unhealthy, 'warn'),
+    nodes: counter(cluster.nodes - cluster.nodes_up, 'error'),
+    jobs: counter(cluster.jobs_running, 'busy'),
+  };
+  const link = ([section, label]) =>
+    h(
+      'a',
+      { href: `#/${section}`, 'aria-current': section === current.section && 'page' },
+      icon(section),
+      h('span.label', label),
+      counters?.[section],
+    );
+  const tool = (symbol, label, onclick) =>
+    h('button.tool', { title: label, 'aria-label': label, onclick }, icon(symbol));
+  return h(
+    'aside',
+    h(
+      'div.brand',
+      h('img', { src: '/assets/logo.svg', alt: '' }),
+      h('div', h('strong', 'blockd'), h('small', cluster?.name)),
+    ),
+    h('nav', { 'aria-label': 'Pages' }, Object.entries(SECTIONS).map(link)),
+    h(
+      'div.account',
+      h('div', h('strong', state.login.name), h('small', state.login.role)),
+      tool('theme', 'Switch between light and dark', switchTheme),
+      tool('logout', 'Log out', logOut),
+    ),
+  );
+}
+
+function applyTheme() {
+  document.documentElement.style.colorScheme = localStorage.getItem('theme') ?? '';
+}
+
+/** Switching back to the system's theme makes the dashboard follow the system again. */
+function switchTheme() {
+  if (localStorage.getItem('theme') === (prefersDark.matches ? 'light' : 'dark')) localStorage.removeItem('theme');
+  else localStorage.setItem('theme', prefersDark.matches ? 'light' : 'dark');
+  applyTheme();
+  draw();
+}
+
+function enter(login) {
+  [state.login, loginError] = [login, null];
+  follow();
+  navigate();
+}
+
+function leave(error) {
+  unfollow();
+  current?.page.close?.();
+  document.querySelector('dialog')?.close();
+  Object.assign(state, { login: null, overview: null, lostMs: null });
+  [current, loginError] = [null, error];
+  draw();
+  root.querySelector('[type=password]').focus();
+}
+
+async function logIn(token) {
+  const invalid = { message: 'this token is not valid', cause: 'it may be mistyped, revoked or expired.' };
+  if (!/^[\w-]+$/.test(token)) return leave(invalid);
+  await request('POST', '/session', null, { authorization: `Bearer ${token}` }).then(enter, (error) =>
+    leave(error.status === 401 ? invalid : error),
+  );
+}
+
+async function logOut() {
+  unfollow();
+  try {
+    await request('DELETE', '/session');
+    leave(null);
+  } catch (error) {
+    if (!state.login) return;
+    toast(`You are still logged in: ${error.message}`, 'error');
+    follow();
+  }
+}
+
+/** Logs in with a link of the form `/#token=...`, and keeps the token out of the address bar. */
+function useLink() {
+  const token = /^#token=(.*)$/.exec(location.hash)?.[1];
+  if (token === undefined) return false;
+  history.replaceState(null, '', '/');
+  logIn(token);
+  return true;
+}
+
+changes.addEventListener('change', reload);
+changes.addEventListener('logout', () =>
+  leave({ message: 'your session has ended', cause: 'log in again to continue.' }),
+);
+prefersDark.addEventListener('change', () => notify());
+document.addEventListener('visibilitychange', reload);
+addEventListener('hashchange', () => {
+  if (useLink() || !state.login) return;
+  navigate();
+  root.querySelector('main').focus({ preventScroll: true });
+});
+addEventListener('keydown', (event) => {
+  const search = root.querySelector('[type=search]');
+  if (event.key !== '/' || !search || event.target.closest('input, dialog')) return;
+  event.preventDefault();
+  search.focus();
+});
+
+applyTheme();
+if (!useLink()) get('/session').then((login) => (login.name ? enter(login) : leave(null)), leave);

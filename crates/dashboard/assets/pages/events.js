@@ -1,0 +1,77 @@
+// The cluster's event log.
+
+import { get, state } from '../api.js';
+import { h } from '../dom.js';
+import * as format from '../format.js';
+import { badge, empty, heading, muted, searchBox, segments, table } from '../widgets.js';
+
+/** The length of the cluster's log. The page loads all of it, so that a search is complete. */
+const LOG_LENGTH = 10000;
+const PAGE_SIZE = 100;
+
+const COLUMNS = [
+  { title: 'Time', class: 'wide', cell: (event) => muted(format.timestamp(event.time_ms)) },
+  { title: 'Severity', cell: (event) => badge(event.severity) },
+  {
+    title: 'Event',
+    class: 'fill',
+    cell: (event) => [format.sentence(event.text), h('small.narrow', format.timestamp(event.time_ms))],
+  },
+  { title: 'Requested by', class: 'wide', cell: (event) => muted(event.caller) },
+];
+
+/** Shows `events`, which are oldest first, with the latest at the top. */
+export const eventTable = (events) => table(COLUMNS, events.toReversed(), (event) => event.number);
+
+export function open({ reload }) {
+  const selection = { search: '', onlyProblems: false, limit: PAGE_SIZE };
+  let events = [];
+
+  function select(change) {
+    Object.assign(selection, { limit: PAGE_SIZE }, change);
+    reload();
+  }
+
+  async function load() {
+    const after = events.at(-1)?.number ?? 0;
+    if (after >= state.overview.cluster.last_event) return;
+    events = [...events, ...(await get(`/events?after=${after}&limit=${LOG_LENGTH}`)).events].slice(-LOG_LENGTH);
+  }
+
+  function view() {
+    const { search, onlyProblems, limit } = selection;
+    const matches = ({ text, caller, severity }) =>
+      (!onlyProblems || severity !== 'info') && `${text} ${caller ?? ''}`.toLowerCase().includes(search);
+    const found = events.filter(matches);
+    const more =
+      found.length > limit && h('button', { onclick: () => select({ limit: limit + PAGE_SIZE }) }, 'Show older events');
+    return [
+      heading({ title: 'Events' }),
+      h(
+        'section.card',
+        h(
+          'header',
+          searchBox('Search events', '', (text) => select({ search: text.toLowerCase() })),
+          segments(
+            'Severity',
+            [
+              [false, 'All'],
+              [true, 'Warnings and errors'],
+            ],
+            onlyProblems,
+            (value) => select({ onlyProblems: value }),
+          ),
+        ),
+        found.length
+          ? [eventTable(found.slice(-limit)), h('footer', muted(format.count(found.length, 'event')), more)]
+          : empty(
+              'events',
+              'No event matches',
+              'The log records failures, recoveries and changes, and who requested them.',
+            ),
+      ),
+    ];
+  }
+
+  return { title: 'Events', needsLeader: true, load, view };
+}

@@ -1,0 +1,59 @@
+// Background jobs and their progress.
+
+import { cancelJob } from '../actions.js';
+import { get } from '../api.js';
+import { h } from '../dom.js';
+import * as format from '../format.js';
+import { action, actionColumn, badge, bar, empty, heading, muted, table, time } from '../widgets.js';
+
+const isRunning = (job) => job.state === 'running';
+
+function progress(job) {
+  if (!isRunning(job))
+    return [
+      muted(`Ran for ${format.duration((job.ended_ms - job.started_ms) / 1000)}`),
+      h('small', format.sentence(job.reason)),
+    ];
+  const ratio = job.done_bytes / job.total_bytes || 0;
+  const notes = [
+    job.total_bytes > 0 && `${format.bytes(job.done_bytes)} of ${format.bytes(job.total_bytes)}`,
+    job.left_replicas > 0 && `${format.count(job.left_replicas, 'replica')} to move`,
+    job.left_seconds !== null && `about ${format.duration(job.left_seconds)} left`,
+    job.reason,
+  ];
+  return [
+    h('span.usage.long', bar(ratio, job.reason ? 'warn' : 'busy'), format.percent(ratio)),
+    h('small', notes.filter(Boolean).join(' · ')),
+  ];
+}
+
+const COLUMNS = [
+  { title: 'Job', cell: (job) => [h('strong', format.sentence(job.kind)), h('small', `${job.job} · ${job.target}`)] },
+  { title: 'State', class: 'wide', cell: (job) => badge(isRunning(job) && job.reason ? 'stalled' : job.state) },
+  {
+    title: 'Progress',
+    class: 'fill',
+    cell: (job) => [!isRunning(job) && h('span.narrow', badge(job.state), ' '), progress(job)],
+  },
+  { title: 'Started', class: 'wide', cell: (job) => time(job.started_ms) },
+  actionColumn((job) => isRunning(job) && action('Cancel', () => cancelJob(job), 'small')),
+];
+
+export function open() {
+  let jobs;
+  return {
+    title: 'Jobs',
+    async load() {
+      jobs = (await get('/jobs')).jobs.sort((a, b) => isRunning(b) - isRunning(a) || b.started_ms - a.started_ms);
+    },
+    view: () => [
+      heading({ title: 'Jobs' }),
+      h(
+        'section.card',
+        jobs.length
+          ? table(COLUMNS, jobs, (job) => job.job)
+          : empty('jobs', 'No jobs', 'Drains, rebalancing and other long work show their progress here.'),
+      ),
+    ],
+  };
+}

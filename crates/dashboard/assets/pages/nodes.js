@@ -1,0 +1,232 @@
+// All nodes with their drives and links, or one node or drive with its charts.
+
+import { drain, undrain } from '../actions.js';
+import { get, path, state } from '../api.js';
+import { IoCharts } from '../charts.js';
+import { h } from '../dom.js';
+import * as format from '../format.js';
+import {
+  action,
+  actionColumn,
+  badge,
+  card,
+  empty,
+  facts,
+  heading,
+  measured,
+  muted,
+  nodeLink,
+  table,
+  usage,
+} from '../widgets.js';
+
+const PARENT = ['#/nodes', 'Nodes and drives'];
+/** A drive's latency is highlighted above this, where the default alert fires. */
+const SLOW_SECONDS = 0.02;
+
+export function open({ kind, name, reload }) {
+  const noun = kind === 'drives' ? 'drive' : 'node';
+  const charts = name ? new IoCharts({ [noun]: name }) : null;
+  let nodes, drives, subject;
+
+  async function load() {
+    [{ nodes }, { drives }] = await Promise.all([get('/nodes'), get('/drives'), charts?.load()]);
+    subject = noun === 'drive' ? drives.find((drive) => drive.id === name) : nodes.find((node) => node.name === name);
+    if (name && !subject) throw { status: 404, message: `${noun} "${name}" not found` };
+  }
+
+  const chartSection = (title, io) => [
+    h('div.subheading', h('h2', title), charts.rangePicker(reload)),
+    charts.view(io),
+  ];
+
+  const allView = () => [
+    heading({ title: PARENT[1] }),
+    card(
+      'Nodes',
+      null,
+      nodes.length
+        ? table(NODE_COLUMNS, nodes, (node) => node.id)
+        : empty('nodes', 'No nodes yet', 'Add a host with blockctl cluster join.'),
+    ),
+    driveCard(drives),
+    h(
+      'div.columns.two.uneven',
+      nodes.length > 1 && card('Links', muted('Round trip from row to column'), linkMatrix(nodes)),
+      card(
+        'Metadata',
+        muted(`This page is from ${state.overview.host}`),
+        table(METAD_COLUMNS, state.overview.cluster.metads, (metad) => metad.id),
+      ),
+    ),
+  ];
+
+  const nodeView = (node) => [
+    heading({ title: name, parent: PARENT, status: nodeState(node) }, drainButton('node', name, node.draining)),
+    h(
+      'section.card.properties',
+      facts(
+        ['Address', node.data_address],
+        node.zone && ['Zone', node.zone],
+        ['Space', usage(node.used_bytes, node.capacity_bytes)],
+        ['Replicas', format.integer(node.replicas)],
+        node.reporting && ['CPU and memory', resources(node)],
+        node.reporting && ['Clock offset', `${format.integer(node.clock_offset_ms)} ms`],
+      ),
+    ),
+    chartSection('I/O of the guests on this node', node.reporting ? node.io : null),
+    driveCard(drives.filter((drive) => drive.node === name)),
+    node.links.length > 0 &&
+      card(
+        'Links',
+        null,
+        table(LINK_COLUMNS, node.links, (link) => link.peer),
+      ),
+  ];
+
+  const driveView = (drive) => [
+    heading(
+      { title: name, parent: PARENT, status: driveState(drive) },
+      drainButton('drive', name, drive.state === 'draining'),
+    ),
+    h(
+      'section.card.properties',
+      facts(
+        ['Node', nodeLink(drive.node)],
+        ['Path', drive.path],
+        ['Space', usage(drive.used_bytes, drive.capacity_bytes)],
+        ['Replicas', format.integer(drive.replicas), muted(` of ${format.count(drive.volumes, 'volume')}`)],
+        ['Bad blocks', format.integer(drive.bad_blocks)],
+        drive.scrubbed_percent !== null && ['Scrub', `${drive.scrubbed_percent}% of this pass`],
+        drive.model && ['Model', drive.model],
+        drive.serial && ['Serial number', drive.serial],
+        drive.wear_ratio !== null && ['Wear', wear(drive)],
+        drive.media_errors !== null && ['Media errors', format.integer(drive.media_errors)],
+        drive.temperature_celsius !== null && ['Temperature', `${Math.round(drive.temperature_celsius)} °C`],
+      ),
+    ),
+    chartSection('I/O, including background work', drive.io),
+  ];
+
+  const view = () => (!name ? allView() : noun === 'drive' ? driveView(subject) : nodeView(subject));
+  return { title: name || PARENT[1], load, view, close: () => charts?.close() };
+}
+
+function drainButton(kind, id, isDraining, style) {
+  return isDraining ? action('Undrain', () => undrain(kind, id), style) : action('Drain', () => drain(kind, id), style);
+}
+
+const downFor = ({ down_since_ms: since }) => since && h('small', `for ${format.since(since)}`);
+const nodeState = (node) => [badge(node.state), node.maintenance && [' ', badge('maintenance')], downFor(node)];
+const driveState = (drive) => [
+  badge(drive.state),
+  drive.smart_passed === false && [' ', badge('failing')],
+  downFor(drive),
+];
+const resources = (node) => `${node.cpu_cores.toFixed(2)} cores, ${format.bytes(node.memory_bytes)}`;
+const flagged = (isBad, text) => h('span', { class: isBad && 'short' }, text);
+const wear = ({ wear_ratio: ratio }) =>
+  ratio === null ? muted(format.NONE) : flagged(ratio >= 0.8, format.percent(ratio));
+
+const latencyColumn = (title, field, style) => ({
+  title,
+  class: style,
+  cell: ({ recent }) =>
+    measured(recent?.[field], (seconds) => flagged(seconds > SLOW_SECONDS, format.latency(seconds))),
+});
+
+function errors({ bad_blocks: bad, media_errors: media }) {
+  const parts = [bad > 0 && format.count(bad, 'bad block'), media > 0 && format.count(media, 'media error')].filter(
+    Boolean,
+  );
+  return parts.length ? flagged(true, parts.join(', ')) : muted('None');
+}
+
+const NODE_COLUMNS = [
+  {
+    title: 'Node',
+    cell: (node) => [
+      h('a.name', { href: path`#/nodes/${node.name}` }, node.name),
+      h('small.wide', node.data_address, node.zone && ` · ${node.zone}`),
+    ],
+  },
+  { title: 'State', cell: nodeState },
+  { title: 'Space', cell: (node) => usage(node.used_bytes, node.capacity_bytes) },
+  { title: 'Replicas', class: 'number wide', cell: (node) => format.integer(node.replicas) },
+  { title: 'Guest IOPS', class: 'number wide', cell: ({ io }) => measured(format.totalIops(io), format.iops) },
+  {
+    title: 'Throughput',
+    class: 'number wide',
+    cell: ({ io }) => measured(format.totalThroughput(io), format.throughput),
+  },
+  {
+    title: 'CPU and memory',
+    class: 'number wide',
+    cell: (node) => (node.reporting ? resources(node) : muted(format.NONE)),
+  },
+  { ...actionColumn((node) => drainButton('node', node.name, node.draining, 'small')), class: 'actions wide' },
+];
+
+const DRIVE_COLUMNS = [
+  {
+    title: 'Drive',
+    cell: (drive) => [
+      h('a.name.mono', { href: path`#/drives/${drive.id}` }, drive.id),
+      h('small.clipped', { title: drive.path }, `${drive.node} · ${drive.path}`),
+    ],
+  },
+  { title: 'State', cell: driveState },
+  { title: 'Space', class: 'wide', cell: (drive) => usage(drive.used_bytes, drive.capacity_bytes) },
+  { title: 'IOPS', class: 'number wide', cell: ({ io }) => measured(io && format.totalIops(io), format.iops) },
+  latencyColumn('Read', 'read_latency_seconds', 'number wide'),
+  latencyColumn('Write', 'write_latency_seconds', 'number'),
+  { title: 'Wear', class: 'number wide', cell: wear },
+  { title: 'Errors', class: 'number wide', cell: errors },
+  {
+    ...actionColumn((drive) => drainButton('drive', drive.id, drive.state === 'draining', 'small')),
+    class: 'actions wide',
+  },
+];
+
+const LINK_COLUMNS = [
+  { title: 'Peer', cell: ({ peer }) => nodeLink(peer) },
+  { title: 'State', cell: ({ connected }) => badge(connected ? 'up' : 'not connected') },
+  { title: 'Round trip', class: 'number', cell: (link) => measured(link.round_trip_seconds, format.latency) },
+  { title: 'Sent', class: 'number wide', cell: (link) => measured(link.sent_bytes_per_second, format.throughput) },
+  {
+    title: 'Received',
+    class: 'number wide',
+    cell: (link) => measured(link.received_bytes_per_second, format.throughput),
+  },
+];
+
+const METAD_COLUMNS = [
+  { title: 'Host', cell: ({ name, address }) => [h('strong', name), h('small', address)] },
+  { title: 'Role', cell: ({ leader, voter }) => (leader ? 'Leader' : voter ? 'Voter' : 'Standby') },
+  { title: 'State', cell: ({ up }) => badge(up ? 'up' : 'down') },
+];
+
+function driveCard(drives) {
+  if (!drives.length)
+    return card(
+      'Drives',
+      null,
+      empty('nodes', 'No drives yet', ['Add one with ', h('code', 'blockctl drive add DEVICE'), '.']),
+    );
+  return card(
+    'Drives',
+    muted('Mean latencies of the last minute'),
+    table(DRIVE_COLUMNS, drives.toSorted(format.byNode), (drive) => drive.id),
+  );
+}
+
+function linkMatrix(nodes) {
+  const cell = (from, to) => {
+    const link = from.links.find(({ peer }) => peer === to.name);
+    if (!link) return from !== to && muted(format.NONE);
+    const title = `Sent ${format.throughput(link.sent_bytes_per_second)}, received ${format.throughput(link.received_bytes_per_second)}`;
+    return link.connected ? h('span', { title }, format.latency(link.round_trip_seconds)) : flagged(true, 'No link');
+  };
+  const peers = nodes.map((to) => ({ title: to.name, class: 'number', cell: (from) => cell(from, to) }));
+  return table([{ title: 'From', cell: (node) => nodeLink(node.name) }, ...peers], nodes, (node) => node.id);
+}

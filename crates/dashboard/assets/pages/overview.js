@@ -1,0 +1,233 @@
+// The overview: health, I/O, capacity, the busiest volumes and the latest events.
+
+import { createVolume } from '../actions.js';
+import { get, state } from '../api.js';
+import { Chart, History, IoCharts, RANGE_LABELS } from '../charts.js';
+import { h } from '../dom.js';
+import * as format from '../format.js';
+import {
+  action,
+  bar,
+  card,
+  empty,
+  facts,
+  heading,
+  icon,
+  measured,
+  muted,
+  segments,
+  spaceBar,
+  table,
+  tone,
+  volumeLink,
+} from '../widgets.js';
+import { eventTable } from './events.js';
+
+const HEADLINES = {
+  HEALTH_OK: 'The cluster is healthy',
+  HEALTH_WARN: 'The cluster needs attention',
+  HEALTH_ERR: 'The cluster has a serious problem',
+};
+const CAPACITY_RANGES = ['hour', 'day', 'month', 'year'];
+/** The capacity chart starts with the longest range that has this many points. */
+const POINTS_MIN = 24;
+const EVENTS_SHOWN = 6;
+
+export function open({ reload }) {
+  const charts = new IoCharts();
+  const capacityHistory = new History();
+  const capacityChart = new Chart({
+    series: [
+      { field: 'stored_bytes', label: 'Stored', color: 'read', filled: true },
+      { field: 'forecast_bytes', label: 'Forecast', color: 'read', dashed: true },
+      { field: 'usable_bytes', label: 'Usable', color: 'muted', dashed: true },
+    ],
+    unit: format.bytes,
+    floor: 2 ** 20,
+    binary: true,
+  });
+  let [capacityRange, capacityData, events] = [null, null, []];
+
+  async function loadCapacity() {
+    let range;
+    for (range of capacityRange ? [capacityRange] : CAPACITY_RANGES.toReversed()) {
+      await capacityHistory.load(`/history/capacity?range=${range}`);
+      if (capacityHistory.data.time_ms.length >= POINTS_MIN) break;
+    }
+    capacityRange ??= range;
+    capacityData = withForecast(capacityHistory.data, state.overview?.cluster.capacity.growth_bytes_per_day);
+  }
+
+  async function loadEvents() {
+    const { outage, cluster } = state.overview;
+    if (!outage && events.at(-1)?.number !== cluster.last_event)
+      ({ events } = await get(`/events?limit=${EVENTS_SHOWN}`));
+  }
+
+  function view() {
+    const { cluster, outage } = state.overview;
+    const picker = segments(
+      'Period of the capacity chart',
+      CAPACITY_RANGES.map((range) => [range, RANGE_LABELS[range]]),
+      capacityRange,
+      (range) => {
+        capacityRange = range;
+        reload();
+      },
+    );
+    return [
+      heading({ title: 'Overview' }, charts.rangePicker(reload)),
+      !outage && health(state.overview),
+      charts.view(cluster.io),
+      h(
+        'div.columns.two',
+        card('Capacity', picker, capacity(cluster.capacity, capacityChart.view(capacityData))),
+        card('Busiest volumes', h('a', { href: '#/volumes' }, 'All volumes'), busiest(cluster)),
+      ),
+      events.length > 0 && card('Latest events', h('a', { href: '#/events' }, 'All events'), eventTable(events)),
+    ];
+  }
+
+  return {
+    title: 'Overview',
+    load: () => Promise.all([charts.load(), loadCapacity(), loadEvents()]),
+    view,
+    close: () => [charts, capacityChart].forEach((chart) => chart.close()),
+  };
+}
+
+function health({ health: level, cluster }) {
+  const voters = cluster.metads.filter((metad) => metad.voter);
+  const tally = (label, page, good, all, word) =>
+    h(
+      'a.tally',
+      { href: `#/${page}` },
+      h('span', label),
+      h(
+        'strong',
+        { class: good < all && 'short' },
+        format.integer(good),
+        h('small', good < all ? ` of ${format.integer(all)} ${word}` : all > 0 && ` ${word}`),
+      ),
+    );
+  const { left_bytes: left, rate } = cluster.resync;
+  const redundancy = cluster.survives_one_node
+    ? 'All data stays available if any one node fails.'
+    : 'The loss of a node could make data or metadata unavailable.';
+  const resync =
+    left > 0 && ` Resync: ${format.bytes(left)} left${rate ? `, about ${format.duration(left / rate)}` : ''}.`;
+  return h(
+    'section.card.health',
+    { key: 'health' },
+    h(
+      'div.summary',
+      h('span.emblem', { class: tone(level) }, icon(tone(level))),
+      h('div.verdict', h('h2', { 'aria-live': 'polite' }, HEADLINES[level]), h('p', redundancy, resync)),
+      h(
+        'div.tallies',
+        tally('Volumes', 'volumes', cluster.volumes - cluster.volumes_unhealthy, cluster.volumes, 'healthy'),
+        tally('Nodes', 'nodes', cluster.nodes_up, cluster.nodes, 'up'),
+        tally('Drives', 'nodes', cluster.drives_up, cluster.drives, 'up'),
+        tally('Metadata voters', 'nodes', voters.filter((metad) => metad.up).length, voters.length, 'up'),
+      ),
+    ),
+    cluster.checks.length > 0 && h('ul.checks', cluster.checks.map(check)),
+  );
+}
+
+function check({ health: level, code, text, action: remedy, since_ms: since }) {
+  return h(
+    'li',
+    { class: tone(level) },
+    icon(tone(level)),
+    h('div', h('strong', format.sentence(text)), remedy && h('p', format.sentence(remedy))),
+    h(
+      'div.meta',
+      since && h('span', `for ${format.since(since)}`),
+      h('code.code', { title: `blockctl explain ${code}` }, code),
+    ),
+  );
+}
+
+/** Extends the history by a quarter of its length at the current rate of growth. */
+function withForecast(history, bytesPerDay) {
+  const { time_ms: times, stored_bytes: stored, usable_bytes: usable } = history;
+  const forecast = times.map(() => null);
+  if (!(bytesPerDay > 0) || times.length < 2) return { ...history, forecast_bytes: forecast };
+  const aheadMs = (times.at(-1) - times[0]) / 4;
+  return {
+    ...history,
+    latest: -2,
+    time_ms: [...times, times.at(-1) + aheadMs],
+    stored_bytes: [...stored, null],
+    usable_bytes: [...usable, usable.at(-1)],
+    forecast_bytes: [...forecast.slice(1), stored.at(-1), stored.at(-1) + (bytesPerDay * aheadMs) / 86400e3],
+  };
+}
+
+function forecastText({ days_until_full: days, growth_bytes_per_day: growth }) {
+  if (growth === null) return muted('Needs an hour of history');
+  if (days === null) return 'Not growing';
+  return [
+    days > 3650 ? 'Full in over 10 years' : `Full in ${format.duration(days * 86400)}`,
+    muted(` at ${format.bytes(growth)} a day`),
+  ];
+}
+
+function nodeLossText({ free_after_node_loss_bytes: free }) {
+  if (free === null) return muted('No spare node to rebuild on');
+  return free < 0 ? h('span.short', `${format.bytes(-free)} too little to rebuild`) : `${format.bytes(free)} free`;
+}
+
+function capacity(space, chart) {
+  if (!space.raw_bytes)
+    return empty('nodes', 'No drives yet', ['Add one on each host with ', h('code', 'blockctl drive add DEVICE'), '.']);
+  const ratio = space.stored_bytes / space.usable_bytes || 0;
+  const copies = space.copies === 1 ? '1 copy' : `${space.copies} copies`;
+  return [
+    h(
+      'div.capacity',
+      h(
+        'div.amounts',
+        h('p.figure', format.bytes(space.usable_free_bytes), h('small', ` free with ${copies}`)),
+        muted(`${format.percent(ratio)} of ${format.bytes(space.usable_bytes)} used`),
+      ),
+      spaceBar(ratio),
+      facts(
+        ['Forecast', forecastText(space)],
+        ['After losing a node', nodeLossText(space)],
+        ['Provisioned', format.bytes(space.provisioned_bytes)],
+        ['Raw', format.bytes(space.raw_used_bytes), muted(` of ${format.bytes(space.raw_bytes)}`)],
+      ),
+    ),
+    chart,
+  ];
+}
+
+function busiest({ busiest: volumes, volumes: total }) {
+  if (!total)
+    return empty(
+      'volumes',
+      'No volumes yet',
+      'The volumes with the most I/O will appear here.',
+      action('Create volume', createVolume, 'primary'),
+    );
+  if (!volumes.length)
+    return empty('overview', 'All volumes are idle', 'A volume appears here when a guest reads or writes it.');
+  const most = format.totalIops(volumes[0].io);
+  const columns = [
+    { title: 'Volume', cell: ({ name, nodes }) => [volumeLink(name), h('small', `on ${nodes.join(', ')}`)] },
+    {
+      title: 'IOPS',
+      class: 'number',
+      cell: ({ io }) => h('span.usage', bar(format.totalIops(io) / most), format.iops(format.totalIops(io))),
+    },
+    {
+      title: 'Throughput',
+      class: 'number wide',
+      cell: ({ io }) => measured(format.totalThroughput(io), format.throughput),
+    },
+    { title: 'Latency', class: 'number', cell: ({ io }) => measured(format.meanLatency(io), format.latency) },
+  ];
+  return table(columns, volumes, (volume) => volume.name);
+}

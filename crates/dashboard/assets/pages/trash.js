@@ -1,0 +1,65 @@
+// The deleted volumes that can still be restored.
+
+import { restoreVolume } from '../actions.js';
+import { get, now } from '../api.js';
+import { h } from '../dom.js';
+import * as format from '../format.js';
+import { action, actionColumn, empty, heading, muted, searchBox, table, time } from '../widgets.js';
+
+const SHOWN_MAX = 100;
+
+function expiry({ retained_until_ms: until, clones }) {
+  const note = clones.length > 0 && h('small', `Kept while it has clones: ${clones.join(', ')}`);
+  return [
+    h(
+      'time',
+      { title: format.timestamp(until) },
+      until > now() ? `in ${format.duration((until - now()) / 1000)}` : 'Due',
+    ),
+    note,
+  ];
+}
+
+const COLUMNS = [
+  { title: 'Name', cell: ({ name, id }) => [h('strong.name', { title: name }, name), h('small', id)] },
+  { title: 'Size', class: 'number wide', cell: (volume) => format.bytes(volume.size_bytes) },
+  { title: 'Snapshots', class: 'number wide', cell: (volume) => volume.snapshots },
+  { title: 'Deleted', class: 'wide', cell: (volume) => time(volume.trashed_ms) },
+  { title: 'Erased', cell: expiry },
+  actionColumn((volume) => action('Restore', () => restoreVolume(volume), 'small')),
+];
+
+export function open({ reload }) {
+  let [volumes, search] = [[], ''];
+
+  function content() {
+    if (!volumes.length)
+      return empty(
+        'trash',
+        'The trash is empty',
+        'A deleted volume stays here for a while, and can be restored with its snapshots.',
+      );
+    const found = volumes.filter(({ name }) => name.toLowerCase().includes(search));
+    const onsearch = (text) => {
+      search = text.toLowerCase();
+      reload();
+    };
+    return [
+      h('header', searchBox('Search the trash', '', onsearch)),
+      table(COLUMNS, found.slice(0, SHOWN_MAX), (volume) => volume.id),
+      h(
+        'footer',
+        muted(found.length > SHOWN_MAX && `The latest ${SHOWN_MAX} of `, format.count(found.length, 'volume')),
+      ),
+    ];
+  }
+
+  return {
+    title: 'Trash',
+    needsLeader: true,
+    async load() {
+      ({ volumes } = await get('/trash'));
+    },
+    view: () => [heading({ title: 'Trash' }), h('section.card', content())],
+  };
+}

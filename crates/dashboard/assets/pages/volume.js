@@ -1,0 +1,180 @@
+// One volume: its I/O, its attachment, its replicas, and the tree of its snapshots and clones.
+
+import * as actions from '../actions.js';
+import { get, now, path, state } from '../api.js';
+import { IoCharts } from '../charts.js';
+import { h } from '../dom.js';
+import * as format from '../format.js';
+import {
+  action,
+  badge,
+  card,
+  empty,
+  facts,
+  heading,
+  icon,
+  muted,
+  nodeLink,
+  notice,
+  table,
+  time,
+  volumeLink,
+} from '../widgets.js';
+
+/** The tree is expensive, so it is fetched this rarely unless there is a sign that it has changed. */
+const TREE_INTERVAL_MS = 20000;
+/** The number of snapshots or clones that a branch of the tree shows at first. */
+const BRANCH_MAX = 12;
+
+export function open({ name, reload }) {
+  const charts = new IoCharts({ volume: name });
+  const expanded = new Set();
+  let volume, tree, treeVersion;
+
+  async function load() {
+    volume = await get(path`/volumes/${name}`);
+    const version = [
+      volume.snapshots,
+      state.overview?.cluster.last_event,
+      Math.floor(Date.now() / TREE_INTERVAL_MS),
+    ].join();
+    const loadTree = async () => {
+      tree = new Map(Object.entries((await get(path`/volumes/${name}/tree`)).volumes));
+      treeVersion = version;
+    };
+    await Promise.all([charts.load(), version !== treeVersion && loadTree()]);
+  }
+
+  function branch(key, items, describe) {
+    const visible = expanded.has(key) ? items : items.slice(0, BRANCH_MAX);
+    const onclick = () => expanded.add(key) && reload();
+    const more =
+      visible.length < items.length &&
+      h('li', h('div.row', h('button.small', { onclick }, `Show ${items.length - visible.length} more`)));
+    return items.length > 0 && h('ul', visible.map(describe), more);
+  }
+
+  /** `ancestors` guards against a cycle, which renames during the request could produce. */
+  function snapshotsOf(owner, ancestors) {
+    const clone = (child) =>
+      h(
+        'li',
+        { key: child },
+        h('div.row', icon('volumes'), h('div', tree.has(child) ? volumeLink(child) : child, h('small', 'Clone'))),
+        !ancestors.includes(child) && snapshotsOf(child, [...ancestors, child]),
+      );
+    const snapshot = (item) => h('li', { key: item.name }, snapshotRow(item), branch(item.name, item.clones, clone));
+    return branch(owner, (tree.get(owner) ?? []).toReversed(), snapshot);
+  }
+
+  function view() {
+    const snapshots = snapshotsOf(name, [name]);
+    return [
+      heading(
+        { title: name, parent: ['#/volumes', 'Volumes'], status: badge(volume.state) },
+        action('Snapshot', () => actions.createSnapshot(volume), 'primary'),
+        action('Clone', () => actions.cloneVolume({ volume: name })),
+        action('Grow', () => actions.growVolume(volume)),
+        action('Delete', () => actions.deleteVolume(volume), 'danger'),
+      ),
+      h('div.problems', problems(volume)),
+      h('section.card.properties', properties(volume)),
+      h('div.subheading', h('h2', 'Guest I/O'), charts.rangePicker(reload)),
+      charts.view(volume.io),
+      h(
+        'div.columns.two.uneven',
+        card(
+          'Snapshots and clones',
+          muted(format.count(volume.snapshots.length, 'snapshot')),
+          snapshots
+            ? h('div.tree', snapshots)
+            : empty(
+                'snapshot',
+                'No snapshots',
+                'A snapshot keeps the current contents, to clone or roll back to later.',
+              ),
+        ),
+        card(
+          'Replicas',
+          muted(`${format.count(volume.chunk_count, 'chunk')} of ${format.bytes(volume.chunk_bytes)}`),
+          replicas(volume),
+        ),
+      ),
+    ];
+  }
+
+  return { title: name, needsLeader: true, load, view, close: () => charts.close() };
+}
+
+function problems({ name, session, faults, resync }) {
+  const fault = ({ node, reason, action: remedy }) =>
+    `${node ? `${node}: ${reason}` : format.sentence(reason)}; ${remedy}.`;
+  const progress =
+    resync.left_bytes > 0 && `Resync: ${format.bytes(resync.left_bytes)} left at ${format.throughput(resync.rate)}.`;
+  return [
+    Boolean(session?.waiting) &&
+      notice('error', `I/O is blocked: ${session.waiting}`, [
+        'To find the cause, run ',
+        h('code', `blockctl doctor ${name}`),
+        '.',
+      ]),
+    faults.length > 0 && notice('warn', 'Some replicas are not in sync', ...faults.map(fault), progress),
+  ];
+}
+
+function properties(volume) {
+  const { session, parent, policies, published_to: hosts } = volume;
+  const attachment =
+    session?.kind === 'guest'
+      ? [nodeLink(session.node), muted(session.node_up ? ` for ${format.since(session.since_ms)}` : ' (node is down)')]
+      : muted('Not attached');
+  return facts(
+    ['Attached to', attachment],
+    ['Size', format.bytes(volume.size_bytes)],
+    ['Used, with snapshots', format.bytes(volume.used_bytes)],
+    ['Copies', volume.copies, muted(` (writes need ${volume.min_in_sync})`)],
+    ['Created', time(volume.created_ms)],
+    // A parent with a space in its name is in the trash, or is a state from before a rollback.
+    parent && ['Based on', parent.includes(' ') ? parent : volumeLink(parent)],
+    policies.length > 0 && ['Snapshot policies', policies.join(', ')],
+    hosts.length > 0 && ['Published to', hosts.join(', ')],
+  );
+}
+
+function replicas({ placement, faults }) {
+  const status = ({ drive, drive_state: driveState }) => {
+    if (driveState && !['up', 'draining'].includes(driveState)) return driveState;
+    return faults.some((fault) => fault.drive === drive) ? 'stale' : 'in sync';
+  };
+  const columns = [
+    { title: 'Node', cell: ({ node }) => nodeLink(node) },
+    {
+      title: 'Drive',
+      cell: ({ drive, path: device }) => h('a.mono', { href: path`#/drives/${drive}`, title: device }, drive),
+    },
+    { title: 'Chunks', class: 'number wide', cell: ({ chunks }) => format.integer(chunks) },
+    { title: 'State', cell: (share) => badge(status(share)) },
+  ];
+  return table(columns, placement.toSorted(format.byNode), (share) => share.drive);
+}
+
+function snapshotRow(snapshot) {
+  const { created_ms: created, policy, protect_until_ms: protectedUntil, labels } = snapshot;
+  const notes = [
+    snapshot.sealed ? time(created) : 'In progress',
+    policy && ` · policy ${policy}`,
+    protectedUntil > now() && ` · protected until ${format.timestamp(protectedUntil)}`,
+  ];
+  const tags = Object.entries(labels).map(([key, value]) => h('span.tag', `${key}=${value}`));
+  return h(
+    'div.row',
+    icon('snapshot'),
+    h('div', h('strong', snapshot.snapshot), tags, h('small', notes)),
+    h(
+      'div.actions',
+      action('Clone', () => actions.cloneVolume(snapshot), 'small'),
+      action('Roll back', () => actions.rollBack(snapshot), 'small'),
+      action('Delete', () => actions.deleteSnapshot(snapshot), 'small danger'),
+    ),
+  );
+}

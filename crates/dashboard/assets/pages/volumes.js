@@ -1,0 +1,135 @@
+// The list of volumes. The server searches, sorts and pages it, so its cost does not depend on their number.
+
+import { createVolume } from '../actions.js';
+import { get, query } from '../api.js';
+import { h } from '../dom.js';
+import * as format from '../format.js';
+import {
+  action,
+  badge,
+  empty,
+  heading,
+  icon,
+  measured,
+  muted,
+  nodeLink,
+  searchBox,
+  segments,
+  table,
+  volumeLink,
+} from '../widgets.js';
+
+const PAGE_SIZE = 50;
+const FILTERS = [
+  ['', 'All'],
+  ['attached', 'Attached'],
+  ['detached', 'Detached'],
+  ['unhealthy', 'Unhealthy'],
+];
+/** A request that is older than this marks its volume as stalled. */
+const STALLED_MS = 5000;
+
+const COLUMNS = [
+  { title: 'Name', sort: 'name', cell: ({ name }) => volumeLink(name) },
+  {
+    title: 'State',
+    sort: 'state',
+    cell: (volume) => badge(volume.oldest_request_ms > STALLED_MS ? 'stalled' : volume.state),
+  },
+  { title: 'Attached to', class: 'wide', cell: ({ attached }) => (attached ? nodeLink(attached) : muted(format.NONE)) },
+  { title: 'Copies', class: 'number wide', cell: ({ copies }) => copies },
+  { title: 'Size', sort: 'size', class: 'number wide', cell: (volume) => format.bytes(volume.size_bytes) },
+  { title: 'Used', sort: 'used', class: 'number wide', cell: (volume) => format.bytes(volume.used_bytes) },
+  { title: 'IOPS', sort: 'iops', class: 'number', cell: ({ io }) => measured(format.totalIops(io), format.iops) },
+  {
+    title: 'Throughput',
+    sort: 'throughput',
+    class: 'number wide',
+    cell: ({ io }) => measured(format.totalThroughput(io), format.throughput),
+  },
+  {
+    title: 'p99 latency',
+    sort: 'latency',
+    class: 'number wide',
+    cell: ({ io }) => measured(io.p99_latency_seconds, format.latency),
+  },
+];
+
+export function open({ parameters, reload }) {
+  const [search, filter, sort, reverse] = ['search', 'filter', 'sort', 'reverse'].map(
+    (name) => parameters.get(name) ?? '',
+  );
+  const selection = { search, filter, sort: sort || 'iops', reverse, offset: Number(parameters.get('offset')) };
+  let [shown, list] = [null, null];
+
+  function select(change) {
+    Object.assign(selection, { offset: 0 }, change);
+    history.replaceState(null, '', `#/volumes${query(selection)}`);
+    reload();
+  }
+
+  async function load() {
+    const target = `/volumes${query({ ...selection, limit: PAGE_SIZE })}`;
+    const fresh = await get(target);
+    if (!fresh.volumes.length && selection.offset) {
+      selection.offset = 0;
+      return load();
+    }
+    // Rows must not move while the user is aiming at one.
+    if (target === shown && document.querySelector('tbody:is(:hover, :focus-within)')) {
+      const positions = new Map(list.volumes.map(({ id }, index) => [id, index]));
+      fresh.volumes.sort((a, b) => (positions.get(a.id) ?? PAGE_SIZE) - (positions.get(b.id) ?? PAGE_SIZE));
+    }
+    [shown, list] = [target, fresh];
+  }
+
+  function sortable(column) {
+    if (!column.sort) return column;
+    const isActive = column.sort === selection.sort;
+    const ascends = (column.sort === 'name') !== Boolean(selection.reverse);
+    const onclick = () => select({ sort: column.sort, reverse: isActive && !selection.reverse });
+    return {
+      ...column,
+      title: h('button', { onclick }, column.title),
+      sorted: isActive && (ascends ? 'ascending' : 'descending'),
+    };
+  }
+
+  function pager() {
+    const { offset } = selection;
+    const end = Math.min(offset + PAGE_SIZE, list.total);
+    const button = (label, to, disabled) =>
+      h('button', { disabled, onclick: () => select({ offset: Math.max(to, 0) }) }, label);
+    if (list.total <= PAGE_SIZE && !offset) return h('footer', muted(format.count(list.total, 'volume')));
+    return h(
+      'footer',
+      muted(`${format.integer(offset + 1)}–${format.integer(end)} of ${format.count(list.total, 'volume')}`),
+      h('div.controls', button('Previous', offset - PAGE_SIZE, !offset), button('Next', end, end === list.total)),
+    );
+  }
+
+  function content() {
+    if (list.total) return [table(COLUMNS.map(sortable), list.volumes, (volume) => volume.id), pager()];
+    if (selection.search || selection.filter)
+      return empty('search', 'No volume matches', 'Change the search or the filter.');
+    return empty('volumes', 'No volumes yet', [
+      'Proxmox VE and Kubernetes create their own. To add one by hand, use this page or ',
+      h('code', 'blockctl volume create'),
+      '.',
+    ]);
+  }
+
+  const view = () => [
+    heading({ title: 'Volumes' }, action([icon('plus'), 'Create volume'], createVolume, 'primary')),
+    h(
+      'section.card',
+      h(
+        'header',
+        searchBox('Search volumes', search, (text) => select({ search: text })),
+        segments('Filter', FILTERS, selection.filter, (value) => select({ filter: value })),
+      ),
+      content(),
+    ),
+  ];
+  return { title: 'Volumes', needsLeader: true, load, view };
+}

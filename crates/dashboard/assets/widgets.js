@@ -1,0 +1,138 @@
+// The building blocks that several pages use.
+
+import { path, state } from './api.js';
+import { h } from './dom.js';
+import * as format from './format.js';
+
+/** Outlines on a grid of 24 by 24. */
+const ICONS = {
+  overview: 'M3 12h4l3-7 4 14 3-7h4',
+  volumes: 'M5 6a7 3 0 0 0 14 0A7 3 0 0 0 5 6v12a7 3 0 0 0 14 0V6M5 12a7 3 0 0 0 14 0',
+  nodes: 'M4 4h16v6.5H4zM4 13.5h16V20H4zM7.5 7.25h1M7.5 16.75h1',
+  jobs: 'M21 12a9 9 0 1 1-18 0 9 9 0 0 1 18 0M12 7v5l3 2',
+  events: 'M4 6h1M4 12h1M4 18h1M9 6h11M9 12h11M9 18h7',
+  trash: 'M4 7h16M9 7V4h6v3M6 7l1 13h10l1-13M10 11v5M14 11v5',
+  snapshot: 'M3 8h4l2-3h6l2 3h4v11H3zM15 13a3 3 0 1 1-6 0 3 3 0 0 1 6 0',
+  ok: 'M5 12.5l4.5 4.5L19 7.5',
+  warn: 'M12 4L2.5 20h19zM12 10v4.5M12 17.2v.1',
+  error: 'M8.5 3h7L21 8.5v7L15.5 21h-7L3 15.5v-7zM12 7.5V13M12 16.4v.1',
+  plus: 'M12 5v14M5 12h14',
+  search: 'M17 10.5a6.5 6.5 0 1 1-13 0 6.5 6.5 0 0 1 13 0M15.5 15.5L20 20',
+  theme: 'M20 14.5A8.5 8.5 0 0 1 9.5 4 8.5 8.5 0 1 0 20 14.5',
+  logout: 'M10 4H5v16h5M10 12h10M16 8l4 4-4 4',
+};
+
+export const icon = (name) =>
+  h('svg.icon', { viewBox: '0 0 24 24', 'aria-hidden': 'true' }, h('path', { d: ICONS[name] }));
+
+/** The colour of each state. All others are neutral. */
+const TONES = {
+  ok: ['HEALTH_OK', 'healthy', 'up', 'done', 'in sync'],
+  busy: ['creating', 'growing', 'draining', 'running'],
+  warn: ['HEALTH_WARN', 'warn', 'degraded', 'flapping', 'unconfirmed', 'maintenance', 'stalled', 'stale'],
+  error: ['HEALTH_ERR', 'error', 'down', 'failed', 'failing', 'rolled-back'],
+};
+
+export const tone = (status) => Object.keys(TONES).find((key) => TONES[key].includes(status)) ?? 'neutral';
+export const badge = (status) => h('span.badge', { class: tone(status) }, format.sentence(status));
+export const muted = (...content) => h('span.muted', content);
+export const time = (ms) => h('time', { title: format.timestamp(ms) }, format.ago(ms));
+export const nodeLink = (name) => h('a', { href: path`#/nodes/${name}` }, name);
+/** Links to a volume. For `VOLUME@SNAPSHOT`, it links to the snapshot's volume. */
+export const volumeLink = (name) => h('a.name', { href: path`#/volumes/${name.split('@')[0]}`, title: name }, name);
+
+/** A bar that is filled to `ratio`. */
+export function bar(ratio, color = 'busy') {
+  const width = ratio > 0 ? `max(3px, ${Math.min(ratio, 1) * 100}%)` : '0';
+  return h('span.bar', { class: color, 'aria-hidden': 'true' }, h('span', { style: { width } }));
+}
+
+/** A bar for space, whose colour changes where the default alerts fire. */
+export const spaceBar = (ratio) => bar(ratio, ratio >= 0.9 ? 'error' : ratio >= 0.8 ? 'warn' : 'busy');
+
+export function usage(used, capacity) {
+  return h(
+    'span.usage',
+    spaceBar(used / capacity),
+    h('span', format.bytes(used), muted(` of ${format.bytes(capacity)}`)),
+  );
+}
+
+/** A button that changes the cluster. Read-only tokens get none, and it is disabled while it could not work. */
+export function action(label, onclick, style = '') {
+  const disabled = Boolean(state.lostMs || state.overview?.outage);
+  return state.login.may_change && h('button', { class: style, type: 'button', disabled, onclick }, label);
+}
+
+/** A row of buttons of which one is selected. `options` has pairs of a value and a label. */
+export function segments(label, options, selected, select) {
+  const button = ([value, text]) =>
+    h('button', { 'aria-pressed': String(value === selected), onclick: () => select(value) }, text);
+  return h('div.segments', { role: 'group', 'aria-label': label }, options.map(button));
+}
+
+export function searchBox(placeholder, value, search) {
+  const oninput = (event) => search(event.target.value.trim());
+  return h(
+    'label.search',
+    icon('search'),
+    h('input', { type: 'search', placeholder, 'aria-label': placeholder, value, oninput }),
+  );
+}
+
+/** The top of a page. `parent` is the address and the name of the page above it. */
+export function heading({ title, parent, status }, ...controls) {
+  const crumb = parent && h('a.crumb', { href: parent[0] }, parent[1]);
+  return h('header.heading', h('div.title', crumb, h('h1', title), status), h('div.controls', controls));
+}
+
+export function card(title, aside, ...content) {
+  return h('section.card', { key: title }, h('header', h('h2', title), aside), content);
+}
+
+export function empty(symbol, title, text, ...more) {
+  return h('div.empty', icon(symbol), h('h3', title), h('p', text), more);
+}
+
+/** A list of terms with their values. Entries that are false are skipped. */
+export function facts(...entries) {
+  return h(
+    'dl.facts',
+    entries.filter(Boolean).map(([term, ...value]) => h('div', { key: term }, h('dt', term), h('dd', value))),
+  );
+}
+
+/** A message in the colour of `severity`, with further lines below it. */
+export function notice(severity, title, ...lines) {
+  const details = lines.filter(Boolean).map((line) => h('p', line));
+  return h('div.notice', { class: severity, role: 'alert' }, icon(severity), h('div', h('strong', title), details));
+}
+
+/** Shows an error of the API. */
+export function failure({ message, cause, remedy, code }) {
+  const title = [format.sentence(message), code && h('code.code', code)];
+  return notice('error', title, cause && format.sentence(cause), remedy && `What to do: ${remedy}`);
+}
+
+/**
+ * A table. A column has a `title`, a function `cell` that is called with the row, and optionally a `class` and a
+ * `sorted` direction. The class `wide` hides a column on a phone, `number` aligns it right, and `fill` lets it wrap.
+ */
+export function table(columns, rows, key) {
+  const head = columns.map((column) =>
+    h('th', { class: column.class, scope: 'col', 'aria-sort': column.sorted }, column.title),
+  );
+  const row = (item) =>
+    h(
+      'tr',
+      { key: key(item) },
+      columns.map((column) => h('td', { class: column.class }, column.cell(item))),
+    );
+  return h('div.table', h('table', h('thead', h('tr', head)), h('tbody', rows.map(row))));
+}
+
+/** The last column of a table, with the buttons that `cell` returns. */
+export const actionColumn = (cell) => ({ title: h('span.unseen', 'Actions'), class: 'actions', cell });
+
+/** Formats a measurement of I/O, or shows a dash if there is none. */
+export const measured = (value, formatter) => (value ? formatter(value) : muted(format.NONE));

@@ -1,0 +1,181 @@
+//! Identifies the caller of a request, and enforces the permission of its route.
+
+use crate::app::App;
+use crate::error::{Error, Result};
+use crate::sessions::SessionId;
+use api::tokens::{Rejection, bearer};
+use api::v1::{ApiToken, CheckApiTokenRequest, CheckApiTokenResponse};
+use axum::extract::{Request, State};
+use axum::http::request::Parts;
+use axum::http::uri::Authority;
+use axum::http::{StatusCode, header};
+use axum::middleware::Next;
+use axum::response::Response;
+use client::control::Rpc;
+use pki::Fingerprint;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long the leader may take to check a token before a voter consults its own copy of the metadata. It must be
+/// shorter than the timeouts of [`api::tokens::Authenticator`].
+const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// What a route requires of its caller.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Permission {
+    /// Nothing. The response must not reveal anything about the cluster's contents.
+    Public,
+    /// The right to see the cluster.
+    Read,
+    /// The right to change the cluster.
+    Change,
+}
+
+impl Permission {
+    /// Returns whether `role` has this permission. A role from a later release has none.
+    pub fn is_granted_to(self, role: &str) -> bool {
+        matches!((self, role), (Permission::Public, _) | (_, "admin") | (Permission::Read, "read-only"))
+    }
+}
+
+/// The proof of identity in a request.
+#[derive(Clone, Copy, Debug)]
+pub enum Credential {
+    /// The digest of the token in the `Authorization` header.
+    Bearer(Fingerprint),
+    Cookie(SessionId),
+}
+
+impl Credential {
+    /// Returns the request's credential. With an `Authorization` header, cookies are ignored.
+    pub fn of(request: &Parts) -> Option<Credential> {
+        if request.headers.contains_key(header::AUTHORIZATION) {
+            return bearer(&request.headers).map(Credential::Bearer);
+        }
+        let lines = request.headers.get_all(header::COOKIE).into_iter().filter_map(|line| line.to_str().ok());
+        let mut cookies =
+            lines.flat_map(|line| line.split(';')).filter_map(|pair| pair.trim().split_once('='));
+        let wanted = cookie_name(request);
+        cookies.find(|(name, _)| *name == wanted).map(|(_, value)| Credential::Cookie(SessionId::of(value)))
+    }
+}
+
+/// An authenticated client. Handlers of routes that are not public receive it as an extension.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    pub token: ApiToken,
+    /// The digest of the token's secret.
+    pub hash: Fingerprint,
+    pub credential: Credential,
+}
+
+/// Returns the host and port that the client has addressed, over HTTP/2 or HTTP/1.1.
+fn authority(request: &Parts) -> Option<Authority> {
+    let from_header = || request.headers.get(header::HOST)?.to_str().ok()?.parse().ok();
+    request.uri.authority().cloned().or_else(from_header)
+}
+
+/// Returns the name of the session cookie. Browsers share cookies among the ports of a host, so it includes the port.
+pub fn cookie_name(request: &Parts) -> String {
+    format!("__Host-blockd-{}", authority(request).and_then(|authority| authority.port_u16()).unwrap_or(443))
+}
+
+/// Returns whether the browser attests that one of this server's own pages has made the request.
+///
+/// `SameSite` is not enough, because the other ports of this host, such as that of Proxmox VE, are the same site.
+fn is_same_origin(request: &Parts) -> bool {
+    // Unlike `Origin`, this header does not depend on a reverse proxy preserving `Host`.
+    if let Some(site) = request.headers.get("sec-fetch-site") {
+        return site == "same-origin";
+    }
+    let origin = request.headers.get(header::ORIGIN).zip(authority(request));
+    origin.is_some_and(|(origin, authority)| *origin == format!("https://{authority}"))
+}
+
+fn unauthenticated(cause: &str) -> Error {
+    Error::new(StatusCode::UNAUTHORIZED, 2610, "authentication is required")
+        .cause(cause)
+        .remedy("log in, or send a token from `blockctl token create` as `Authorization: Bearer TOKEN`")
+}
+
+fn invalid_token() -> Error {
+    unauthenticated("the token is unknown, revoked or expired")
+}
+
+/// Looks up a token at the leader, or in this metad's own copy of the metadata if the leader does not respond.
+async fn look_up(app: &App, hash: Fingerprint) -> Option<CheckApiTokenResponse> {
+    let local = || app.monitor.local().check_token(&hash.0);
+    let mut leader =
+        std::pin::pin!(app.call(CheckApiTokenRequest { hash: hash.0.to_vec() }, Rpc::check_api_token));
+    match tokio::time::timeout(LEADER_TIMEOUT, &mut leader).await {
+        Ok(response) => response.ok().or_else(local),
+        Err(_) => match local() {
+            Some(response) => Some(response),
+            None => leader.await.ok(),
+        },
+    }
+}
+
+/// Returns the caller if `credential` is valid now.
+pub async fn authenticate(app: &App, credential: Credential) -> Result<Caller> {
+    let hash = match credential {
+        Credential::Bearer(hash) => hash,
+        Credential::Cookie(id) => {
+            app.sessions.token(id, Instant::now()).ok_or_else(|| unauthenticated("the session has ended"))?
+        }
+    };
+    match app.authenticator.check(hash, look_up(app, hash)).await {
+        Ok(token) => Ok(Caller { token, hash, credential }),
+        Err(Rejection::Invalid) => Err(invalid_token()),
+        Err(Rejection::Unverifiable) => {
+            Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, 2616, "cannot check the token")
+                .cause("no leader has responded, and this metad has not seen the token before")
+                .remedy("try again, or use the dashboard of a metad that is a voter"))
+        }
+    }
+}
+
+/// Lifts the limits for anonymous clients from the request's connection.
+pub fn trust(request: &Parts) {
+    if let Some(client) = request.extensions.get::<api::https::Client>() {
+        client.trust();
+    }
+}
+
+/// The middleware in front of every route. It runs before the request's body is read.
+pub async fn guard(
+    State((app, permission)): State<(Arc<App>, Permission)>,
+    request: Request,
+    next: Next,
+) -> Result<Response> {
+    if permission == Permission::Public {
+        return Ok(next.run(request).await);
+    }
+    let (mut head, body) = request.into_parts();
+    let credential =
+        Credential::of(&head).ok_or_else(|| unauthenticated("the request has no well-formed token"))?;
+    if matches!(credential, Credential::Cookie(_)) && !head.method.is_safe() && !is_same_origin(&head) {
+        return Err(Error::new(StatusCode::FORBIDDEN, 2612, "a request from another origin was refused")
+            .cause("only the dashboard's own pages may use its cookie for changes")
+            .remedy("send a token in the Authorization header instead"));
+    }
+    let caller = authenticate(&app, credential).await?;
+    trust(&head);
+    let ApiToken { name, role, .. } = &caller.token;
+    if !permission.is_granted_to(role) {
+        return Err(Error::new(
+            StatusCode::FORBIDDEN,
+            2611,
+            format!("token \"{name}\" may not make this request"),
+        )
+        .cause(format!("its role is {role}"))
+        .remedy("use a token from `blockctl token create NAME --role admin`"));
+    }
+    if permission == Permission::Change {
+        // A metad that was cut off may have missed a revocation, so only the leader can authorize a change.
+        let request = CheckApiTokenRequest { hash: caller.hash.0.to_vec() };
+        app.call(request, Rpc::check_api_token).await?.token.ok_or_else(invalid_token)?;
+    }
+    head.extensions.insert(caller);
+    Ok(next.run(Request::from_parts(head, body)).await)
+}

@@ -1,0 +1,127 @@
+//! Errors as JSON, with the codes of `docs/reference/errors.md`.
+
+use api::v1::HealthCheck;
+use axum::Json;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use client::control::ControlError;
+use proto::exit;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// The result of a handler.
+pub type Result<T> = std::result::Result<T, Error>;
+
+/// The most text that is taken from one of axum's rejections, in bytes.
+const REJECTION_MAX: usize = 4096;
+
+/// A failed request.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Error {
+    #[serde(skip)]
+    pub status: StatusCode,
+    /// The stable error code, such as `E1007`.
+    code: String,
+    /// The failure and the object that it concerns.
+    message: String,
+    /// The reason for the failure. May be empty.
+    cause: String,
+    /// What to do next. May be empty.
+    remedy: String,
+}
+
+impl Error {
+    pub fn new(status: StatusCode, code: u32, message: impl Into<String>) -> Error {
+        Error {
+            status,
+            code: format!("E{code}"),
+            message: message.into(),
+            cause: String::new(),
+            remedy: String::new(),
+        }
+    }
+
+    pub fn cause(self, cause: impl Into<String>) -> Error {
+        Error { cause: cause.into(), ..self }
+    }
+
+    pub fn remedy(self, remedy: impl Into<String>) -> Error {
+        Error { remedy: remedy.into(), ..self }
+    }
+
+    /// Returns the error for a path, query or body that the server cannot use.
+    pub fn malformed(cause: impl Into<String>) -> Error {
+        Error::new(StatusCode::BAD_REQUEST, 2613, "the request is malformed")
+            .cause(cause)
+            .remedy("compare the request with /api/v1/openapi.json")
+    }
+
+    /// Returns the error for a request that needs the leader while there is none.
+    pub fn outage(outage: HealthCheck) -> Error {
+        Error::new(StatusCode::SERVICE_UNAVAILABLE, 1900, "cannot reach a metad leader")
+            .cause(outage.text)
+            .remedy(outage.action)
+    }
+}
+
+impl From<ControlError> for Error {
+    fn from(error: ControlError) -> Error {
+        match error {
+            ControlError::Refused(detail) => {
+                let status = match u8::try_from(detail.exit_code).unwrap_or(exit::FAILURE) {
+                    exit::USAGE => StatusCode::BAD_REQUEST,
+                    exit::NOT_FOUND => StatusCode::NOT_FOUND,
+                    exit::PERMISSION => StatusCode::FORBIDDEN,
+                    exit::CONFLICT | exit::STATE | exit::PRECONDITION => StatusCode::CONFLICT,
+                    exit::FULL => StatusCode::INSUFFICIENT_STORAGE,
+                    exit::UNKNOWN_OUTCOME => StatusCode::GATEWAY_TIMEOUT,
+                    _ => StatusCode::SERVICE_UNAVAILABLE,
+                };
+                Error::new(status, detail.code, detail.message).cause(detail.cause).remedy(detail.fix)
+            }
+            ControlError::OutcomeUnknown { .. } | ControlError::NoQuorum { outcome_unknown: true, .. } => {
+                Error::new(
+                    StatusCode::GATEWAY_TIMEOUT,
+                    1909,
+                    "the request timed out and its outcome is unknown",
+                )
+                .cause(error.to_string())
+                .remedy("check whether the change took effect, and repeat the request if it did not")
+            }
+            _ => Error::outage(HealthCheck {
+                text: error.to_string(),
+                action: "start the metads that are down; blockctl doctor names them".into(),
+                ..HealthCheck::default()
+            }),
+        }
+    }
+}
+
+impl IntoResponse for Error {
+    fn into_response(self) -> Response {
+        let mut response = (self.status, Json(&self)).into_response();
+        if self.status == StatusCode::UNAUTHORIZED {
+            response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        response
+    }
+}
+
+/// Converts the plain-text rejections of axum's router and extractors, and returns other responses unchanged.
+pub async fn ensure_json(response: Response) -> Response {
+    let status = response.status();
+    let is_json = response.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
+    if is_json || !status.is_client_error() {
+        return response;
+    }
+    let text = axum::body::to_bytes(response.into_body(), REJECTION_MAX).await.unwrap_or_default();
+    let unknown = |message| Error::new(status, 2614, message).remedy("/api/v1/openapi.json lists the routes");
+    let malformed = Error::malformed(String::from_utf8_lossy(&text));
+    match status {
+        StatusCode::NOT_FOUND => unknown("no route has this path"),
+        StatusCode::METHOD_NOT_ALLOWED => unknown("this path does not support the request's method"),
+        StatusCode::UNPROCESSABLE_ENTITY => malformed,
+        _ => Error { status, ..malformed },
+    }
+    .into_response()
+}
