@@ -14,6 +14,7 @@ mod dev;
 mod drive;
 mod job;
 mod load;
+mod monitoring;
 mod node;
 mod policy;
 mod pool;
@@ -22,7 +23,7 @@ mod user;
 pub mod volume;
 
 use crate::context::Context;
-use crate::error::{CliError, Result};
+use crate::error::{CliError, INTERRUPTED, Result};
 use crate::output::Output;
 use clap::{CommandFactory, Parser, Subcommand};
 use serde_json::json;
@@ -80,6 +81,18 @@ pub enum Command {
     /// Create, list and delete users, which have a certificate and a role.
     #[command(subcommand, after_help = examples!("user create ann --output ann"))]
     User(user::Command),
+    /// Create, list and revoke the tokens for the dashboard, the HTTP API and the metrics pages.
+    ///
+    /// These API tokens cannot add a host to the cluster. `cluster token` creates the join tokens for that.
+    #[command(subcommand, after_help = examples!("token create ann --role admin"))]
+    Token(monitoring::token::Command),
+    Doctor(crate::doctor::Doctor),
+    Top(monitoring::top::Top),
+    Df(monitoring::df::Df),
+    Dashboard(monitoring::dashboard::Dashboard),
+    /// Post changes of the cluster's health to a chat service or another URL.
+    #[command(subcommand, after_help = examples!("webhook set https://chat.example.com/hooks/abc"))]
+    Webhook(monitoring::webhook::Command),
     Events(cluster::Events),
     /// List, follow and cancel background jobs.
     #[command(subcommand, after_help = examples!("job list"))]
@@ -107,6 +120,26 @@ pub enum Command {
 
 impl Command {
     pub fn run(self, context: &Context) -> Result<Output> {
+        let is_live = self.is_live(context);
+        match self.dispatch(context) {
+            Err(error) if is_live && error.code == INTERRUPTED => Ok(Output::default()),
+            result => result,
+        }
+    }
+
+    /// Returns whether the command runs until it is interrupted, which is then not a failure.
+    fn is_live(&self, context: &Context) -> bool {
+        match self {
+            Command::Cluster(cluster::Command::Status { watch })
+            | Command::Job(job::Command::List { watch }) => *watch,
+            Command::Volume(volume::Command::Metrics(args)) => args.watch,
+            Command::Events(args) => args.watch,
+            Command::Top(args) => args.is_live(context),
+            _ => false,
+        }
+    }
+
+    fn dispatch(self, context: &Context) -> Result<Output> {
         match self {
             Command::Cluster(command) => block_on(command.run(context)),
             Command::Node(command) => block_on(command.run(context)),
@@ -118,6 +151,12 @@ impl Command {
             Command::Project(command) => block_on(command.run(context)),
             Command::Class(command) => block_on(command.run(context)),
             Command::User(command) => block_on(command.run(context)),
+            Command::Token(command) => block_on(command.run(context)),
+            Command::Top(args) => block_on(args.run(context)),
+            Command::Doctor(args) => args.run(context),
+            Command::Df(args) => block_on(args.run(context)),
+            Command::Dashboard(args) => block_on(args.run(context)),
+            Command::Webhook(command) => block_on(command.run(context)),
             Command::Events(args) => block_on(args.run(context)),
             Command::Job(command) => block_on(command.run(context)),
             Command::Load(args) => args.run(context),
@@ -142,7 +181,7 @@ pub fn runtime() -> Result<Runtime> {
 /// Runs an async handler until it finishes, or until SIGINT or SIGTERM arrives.
 ///
 /// A signal drops the handler's future instead of killing the process, so destructors can clean up.
-fn block_on(handler: impl Future<Output = Result<Output>>) -> Result<Output> {
+pub fn block_on<T>(handler: impl Future<Output = Result<T>>) -> Result<T> {
     runtime()?.block_on(async {
         let mut terminate =
             signal(SignalKind::terminate()).map_err(|e| CliError::io("signal handling", &e))?;

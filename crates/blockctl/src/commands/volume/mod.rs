@@ -16,7 +16,7 @@ mod verify;
 mod wait;
 
 pub use create::ConfigOptions;
-pub use show::fetch;
+pub use show::{fetch, used_text};
 pub use wait::wait_for;
 
 use super::block_on;
@@ -34,6 +34,7 @@ pub enum Command {
     #[command(visible_alias = "ls")]
     List(show::List),
     Show(show::Show),
+    Metrics(super::monitoring::volume::Metrics),
     Wait(wait::Wait),
     Get(set::Get),
     Set(set::Set),
@@ -72,6 +73,7 @@ impl Command {
             Command::Create(args) => block_on(args.run(context)),
             Command::List(args) => block_on(args.run(context)),
             Command::Show(args) => block_on(args.run(context)),
+            Command::Metrics(args) => block_on(args.run(context)),
             Command::Wait(args) => block_on(args.run(context)),
             Command::Get(args) => block_on(args.run(context)),
             Command::Set(args) => block_on(args.run(context)),
