@@ -1,6 +1,7 @@
 //! `blockctl volume list` and `show`.
 
 use super::grant::grant_text;
+use super::select::Selection;
 use super::{quota_text, trash};
 use crate::commands::pool;
 use crate::context::Context;
@@ -12,7 +13,7 @@ use api::v1;
 use client::control::{Control, Rpc};
 use proto::text::{format_date, format_size};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 /// The number of snapshot names in the text output.
 const SNAPSHOTS_SHOWN: usize = 8;
@@ -21,11 +22,16 @@ const SNAPSHOTS_SHOWN: usize = 8;
 ///
 /// USED is the space that one replica of a volume and its snapshots occupies. It is an estimate that is a few seconds old.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("volume list", "volume list --trash"))]
+#[command(after_help = examples!("volume list", "volume list --project genomics --labels", "volume list --trash"))]
 pub struct List {
     /// List the deleted volumes that can still be restored.
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["selection", "labels"])]
     trash: bool,
+    /// Show the labels of the volumes.
+    #[arg(long)]
+    labels: bool,
+    #[command(flatten)]
+    selection: Selection,
 }
 
 impl List {
@@ -33,25 +39,40 @@ impl List {
         if self.trash {
             return trash::list_trash(context).await;
         }
-        let control = context.control()?;
-        let mut volumes = control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
-        volumes.sort_by(|a, b| a.name.cmp(&b.name));
-        let names = NodeNames::fetch(&control).await?;
+        let volumes = self.selection.volumes(context).await?;
+        let names = NodeNames::fetch(&context.control()?).await?;
+        let has_classes = volumes.iter().any(|volume| !volume.class.is_empty());
         let (mut rows, mut json) = (Vec::new(), Vec::new());
         for volume in volumes {
             let node = (volume.attached_node != 0).then(|| names.get(volume.attached_node));
             json.push(json!({
                 "name": volume.name, "id": volume.id, "branch": volume.branch, "size_bytes": volume.size,
                 "copies": volume.copies, "state": volume.state, "unhealthy_chunks": volume.unhealthy_chunks,
-                "attached": node, "used_bytes": volume.used,
+                "attached": node, "used_bytes": volume.used, "class": class_json(&volume.class),
+                "labels": volume.labels,
             }));
             let (size, copies) = (format_size(volume.size), volume.copies.to_string());
             let used = volume.used.map(format_size).unwrap_or_default();
-            rows.push([volume.name, size, used, copies, volume.state, node.unwrap_or_default()]);
+            let optional =
+                [has_classes.then_some(volume.class), self.labels.then(|| labels_text(&volume.labels))];
+            let row = [volume.name, size, used, copies, volume.state, node.unwrap_or_default()];
+            rows.push(row.into_iter().chain(optional.into_iter().flatten()));
         }
-        let text = table(&["NAME", "SIZE", "USED", "COPIES", "STATE", "ATTACHED"], rows);
+        let mut header = vec!["NAME", "SIZE", "USED", "COPIES", "STATE", "ATTACHED"];
+        header
+            .extend([has_classes.then_some("CLASS"), self.labels.then_some("LABELS")].into_iter().flatten());
+        let text = table(&header, rows);
         Ok(Output::new("volume.list/1", json!({"volumes": json}), text))
     }
+}
+
+fn class_json(class: &str) -> Option<&str> {
+    Some(class).filter(|class| !class.is_empty())
+}
+
+fn labels_text(labels: &HashMap<String, String>) -> String {
+    let sorted = BTreeMap::from_iter(labels).into_iter();
+    list(&Vec::from_iter(sorted.map(|(key, value)| format!("{key}={value}"))))
 }
 
 /// Show a volume's health, attachment, replicas and snapshots.
@@ -203,6 +224,8 @@ fn to_text(volume: &v1::Volume, names: &NodeNames) -> String {
         ),
         ("Used", used_text(volume.used)),
         ("Replicas", replication_text(volume)),
+        ("Class", volume.class.clone()),
+        ("Labels", labels_text(&volume.labels)),
         ("Pool", pool::placement_text(volume)),
         ("Attached", session("guest").unwrap_or_else(|| "no".into())),
         ("Migration", volume.migration.map(|m| migration_text(m, names)).unwrap_or_default()),
