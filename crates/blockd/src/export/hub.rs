@@ -4,18 +4,23 @@
 //!
 //! - Every client has its own export, even if several open the same volume. The state machine therefore learns of
 //!   each disconnect and can drop that client's queued requests.
+//! - When an export closes, its requests that the [`Throttle`] holds follow the close to the state machine, which
+//!   fails them. They therefore never reach the volume.
 //! - A front end learns that an export is ready only once its client's record in [`Clients`] is durable.
 
 use super::statistics::{Series, SeriesId, Statistics, volume_name};
+use super::throttle::{self, Source, Throttle};
 use super::{Owner, Requester};
 use crate::clients::{ClientId, Clients, Disk, Key};
 use crate::control::{ExportStatus, ToControl};
 use crate::counters::{Kind, Totals};
 use node::{Event, ExportError, ExportInfo, ResumePoint};
 use proto::limits::{EXPORT_CREDIT_BYTES, EXPORT_CREDIT_REQUESTS};
+use proto::qos::LimitsUpdate;
 use proto::{ExportId, Geometry, Map, Ticket, Time};
 use slab::Slab;
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 use volume::{GuestOp, GuestRequest};
 
 /// Lifecycle state of an export.
@@ -39,6 +44,8 @@ struct Export {
     in_flight_bytes: usize,
     /// Set when the opening phase ends, so that a name that does not open leaves no statistics.
     series: Option<SeriesId>,
+    /// Set while the export is open and its volume has limits.
+    limited: Option<Source>,
 }
 
 /// A guest request that the state machine has not completed yet.
@@ -46,7 +53,9 @@ pub(super) struct Pending {
     pub export: ExportId,
     pub requester: Requester,
     kind: Kind,
+    /// When the request arrived or, if the throttle has held it, when it was released.
     pub since: Time,
+    is_held: bool,
     /// The length of a read or write, and otherwise 0.
     bytes: usize,
     series: Option<SeriesId>,
@@ -94,6 +103,7 @@ pub struct Hub {
     exports: Map<ExportId, Export>,
     next_export: u64,
     statistics: Statistics,
+    throttle: Throttle<GuestRequest>,
     /// Exports that wait until their client's record is durable.
     unrecorded: Vec<ExportId>,
     /// Requests in flight. The slab key is the request's ticket.
@@ -115,7 +125,15 @@ impl Hub {
             None => Event::OpenExport { export, volume },
         });
         let phase = Phase::Opening(known);
-        let entry = Export { key, phase, owner: Some(owner), in_flight: 0, in_flight_bytes: 0, series: None };
+        let entry = Export {
+            key,
+            phase,
+            owner: Some(owner),
+            in_flight: 0,
+            in_flight_bytes: 0,
+            series: None,
+            limited: None,
+        };
         self.exports.insert(export, entry);
         Ok(export)
     }
@@ -130,22 +148,40 @@ impl Hub {
         }
     }
 
-    /// Assigns a ticket to a request and queues it for the state machine.
+    /// Assigns a ticket to a request and queues it for the state machine as soon as the volume's limits allow.
     pub(super) fn submit(&mut self, export: ExportId, requester: Requester, op: GuestOp) {
         self.requests += 1;
         let bytes =
             if let GuestOp::Read { len, .. } | GuestOp::Write { len, .. } = op { len as usize } else { 0 };
-        let series = self.exports.get_mut(&export).and_then(|entry| {
+        let (series, limited) = self.exports.get_mut(&export).map_or((None, None), |entry| {
             entry.in_flight += 1;
             entry.in_flight_bytes += bytes;
-            entry.series
+            (entry.series, entry.limited)
         });
         if let Some(series) = series {
             self.statistics[series].in_flight += 1;
         }
-        let pending = Pending { export, requester, kind: Kind::of(&op), since: self.now, bytes, series };
-        let ticket = Ticket(self.tickets.insert(pending) as u64);
-        self.events.push_back(Event::Guest { export, request: GuestRequest { ticket, op } });
+        let kind = Kind::of(&op);
+        let key = self.tickets.insert(Pending {
+            export,
+            requester,
+            kind,
+            since: self.now,
+            is_held: false,
+            bytes,
+            series,
+        });
+        let mut request = GuestRequest { ticket: Ticket(key as u64), op };
+        if let Some(source) = limited
+            && let Some(cost) = throttle::cost(&request.op)
+        {
+            let Some(admitted) = self.throttle.admit(self.now, source, cost, request) else {
+                self.tickets[key].is_held = true;
+                return;
+            };
+            request = admitted;
+        }
+        self.events.push_back(Event::Guest { export, request });
     }
 
     /// Returns whether the export's client is a kernel device.
@@ -177,8 +213,83 @@ impl Hub {
         named.filter_map(|(export, _)| self.info(*export))
     }
 
+    /// Returns the requests in flight that the throttle is not holding.
     pub(super) fn pending(&self) -> impl Iterator<Item = &Pending> {
-        self.tickets.iter().map(|(_, pending)| pending)
+        self.tickets.iter().map(|(_, pending)| pending).filter(|pending| !pending.is_held)
+    }
+}
+
+/// The volumes' limits.
+impl Hub {
+    /// Applies new limits from metad. This may produce events.
+    pub fn set_limits(&mut self, update: &LimitsUpdate) {
+        // A shutdown has lifted the limits.
+        if self.draining {
+            return;
+        }
+        self.throttle.update(self.now, update);
+        for export in self.exports.keys().copied().collect::<Vec<_>>() {
+            self.look_up_limits(export);
+        }
+        self.submit_released();
+    }
+
+    fn look_up_limits(&mut self, export: ExportId) {
+        let Some(Export { phase: Phase::Open(info), series, limited, .. }) = self.exports.get_mut(&export)
+        else {
+            return;
+        };
+        let limits = self.throttle.limits(info.volume);
+        *limited = limits.is_limited().then_some(Source {
+            volume: info.volume,
+            export,
+            is_snapshot: info.read_only,
+        });
+        if let Some(series) = *series {
+            self.statistics[series].limits = limits;
+        }
+    }
+
+    /// Returns when [`Hub::wake`] next has work, or `Time::NEVER`.
+    pub(super) fn next_wake(&self) -> Time {
+        self.throttle.next_wake()
+    }
+
+    /// Submits the held requests that the limits allow by now.
+    pub(super) fn wake(&mut self) {
+        self.throttle.wake(self.now);
+        self.submit_released();
+    }
+
+    /// Submits an export's held requests ahead of time, because its client is paused until they have completed.
+    pub(super) fn expedite(&mut self, export: ExportId) {
+        if let Some(source) = self.exports.get(&export).and_then(|entry| entry.limited) {
+            self.throttle.expedite(self.now, source);
+            self.submit_released();
+        }
+    }
+
+    /// Submits the held requests of an export that is closed or broken, so that the state machine fails them.
+    fn withdraw(&mut self, source: Option<Source>) {
+        source.into_iter().for_each(|source| self.throttle.withdraw(source));
+        self.submit_released();
+    }
+
+    /// Queues the released requests for the state machine. Their latency starts now, so that it shows the speed of the
+    /// storage and not the effect of the limits.
+    fn submit_released(&mut self) {
+        while let Some(request) = self.throttle.poll() {
+            let pending =
+                &mut self.tickets[usize::try_from(request.ticket.0).expect("a ticket is a slab key")];
+            if let Some(series) = pending.series {
+                let series = &mut self.statistics[series];
+                series.throttled_requests += 1;
+                series.throttled_seconds +=
+                    Duration::from_nanos(self.now.since(pending.since).0).as_secs_f64();
+            }
+            (pending.since, pending.is_held) = (self.now, false);
+            self.events.push_back(Event::Guest { export: pending.export, request });
+        }
     }
 }
 
@@ -205,6 +316,7 @@ impl Hub {
         entry.series.get_or_insert_with(|| self.statistics.open(self.now, volume_name(name)));
         entry.phase = phase;
         self.records.connect(&entry.key, disk);
+        self.look_up_limits(export);
         self.ready_if_recorded(export)
     }
 
@@ -264,6 +376,7 @@ impl Hub {
     pub(super) fn closed(&mut self, export: ExportId) -> Option<Owner> {
         let entry = self.remove(export, false)?;
         tracing::warn!(volume = entry.key.volume, "export closed: this node no longer serves the volume");
+        self.withdraw(entry.limited);
         entry.owner
     }
 
@@ -285,6 +398,8 @@ impl Hub {
             Phase::Opening(None) => unreachable!("a new client has seen no data that could be outdated"),
             Phase::Open(_) | Phase::Broken => {
                 entry.phase = Phase::Broken;
+                let source = entry.limited.take();
+                self.withdraw(source);
                 None
             }
         }
@@ -328,8 +443,9 @@ impl Hub {
     }
 
     fn close(&mut self, export: ExportId, deliberate: bool) {
-        self.remove(export, deliberate);
+        let source = self.remove(export, deliberate).and_then(|entry| entry.limited);
         self.events.push_back(Event::CloseExport { export });
+        self.withdraw(source);
     }
 
     /// Returns one entry per volume that is open or opening, sorted by name.
@@ -355,7 +471,8 @@ impl Hub {
 
     /// Returns the statistics of the volumes that are open or were recently, sorted by name.
     pub fn volumes(&mut self) -> Vec<Series> {
-        let in_flight = self.tickets.iter().filter_map(|(_, pending)| Some((pending.series?, pending.since)));
+        let started = self.tickets.iter().filter(|(_, pending)| !pending.is_held);
+        let in_flight = started.filter_map(|(_, pending)| Some((pending.series?, pending.since)));
         self.statistics.snapshot(self.now, in_flight)
     }
 

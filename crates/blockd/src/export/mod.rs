@@ -10,6 +10,7 @@ mod hub;
 pub mod mapping;
 pub mod nbd;
 pub mod statistics;
+mod throttle;
 pub mod vhost_user;
 
 pub use hub::Hub;
@@ -23,6 +24,7 @@ use crate::shard::mailbox::Sender;
 use hub::{Opened, Refusal};
 use mapping::Mappings;
 use node::{ExportError, ExportInfo};
+use proto::qos::LimitsUpdate;
 use proto::{ExportId, Geometry, Ticket, Time, VolumeId};
 use tokio::sync::oneshot;
 use vhost_user::VhostUser;
@@ -116,6 +118,7 @@ impl Exports {
     pub fn begin_iteration(&mut self, ring: &mut Ring<Tag>, now: Time) {
         self.hub.now = now;
         self.hub.records.maintain(now);
+        self.hub.wake();
         let cx = &mut Context { hub: &mut self.hub, ring };
         self.nbd.begin_iteration(cx);
         self.vhost_user.begin_iteration(cx);
@@ -124,7 +127,7 @@ impl Exports {
     /// Returns when [`Exports::begin_iteration`] next has work, or `Time::NEVER`.
     #[must_use]
     pub fn next_wake(&self) -> Time {
-        self.hub.records.next_wake().min(self.nbd.next_wake()).min(self.vhost_user.next_wake())
+        self.hub.records.next_wake().min(self.hub.next_wake()).min(self.nbd.next_wake()).min(self.vhost_user.next_wake())
     }
 
     /// Takes the requests that clients have queued, as far as their credit allows. This may produce events.
@@ -145,8 +148,9 @@ impl Exports {
         progressed
     }
 
-    /// Stops accepting requests, for a shutdown.
+    /// Stops accepting requests, for a shutdown. The limits are lifted, so that the held requests complete in time.
     pub fn drain(&mut self) {
+        self.hub.set_limits(&LimitsUpdate { complete: true, volumes: Vec::new() });
         self.hub.draining = true;
         self.nbd.drain();
     }
@@ -202,6 +206,7 @@ impl Exports {
             && !self.hub.is_mapping(export)
         {
             self.nbd.reconnect(ConnId(client));
+            self.hub.expedite(export);
         }
     }
 

@@ -5,6 +5,7 @@
 //! of a client are still scraped and reported.
 
 use crate::counters::IoCounters;
+use proto::qos::Limits;
 use proto::{Span, Time};
 use slab::Slab;
 use std::collections::BTreeMap;
@@ -35,6 +36,12 @@ pub struct Series {
     pub in_flight: u32,
     /// Age of the oldest request in flight, or 0. It is set only in the copies that the hub returns.
     pub oldest_request: Span,
+    /// The limits that are in force, or that were when the volume was last open.
+    pub limits: Limits,
+    /// Number of requests that have waited for the limits.
+    pub throttled_requests: u64,
+    /// The sum of their waits, which the latencies and `oldest_request` do not include.
+    pub throttled_seconds: f64,
     last_closed: Time,
 }
 

@@ -10,7 +10,7 @@ use api::telemetry::LATENCY_BOUNDS_US;
 use api::v1::DeviceHealth;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use daemon::metrics::Value::{Counter, FloatGauge, Gauge};
+use daemon::metrics::Value::{Counter, FloatCounter, FloatGauge, Gauge};
 use daemon::metrics::{Labels, Page, Value};
 use proto::control::SessionStatus;
 use proto::{DriveId, NodeId};
@@ -70,6 +70,7 @@ fn render(
         .map(|kind| (vec![("kind", kind.name().into())], histogram(&status.completed[kind as usize])));
     page.add_family("blockd_guest_request_duration_seconds", "Latency of guest requests", latencies);
     add_volumes(&mut page, &status.volumes);
+    add_limits(&mut page, &status.volumes);
     add_drives(&mut page, drives, snapshot);
     add_device_health(&mut page, drives, snapshot);
     add_links(&mut page, node, status, snapshot);
@@ -119,6 +120,29 @@ fn add_volumes(page: &mut Page, volumes: &[Series]) {
     });
     add("blockd_volume_oldest_request_age_seconds", "Age of the oldest request in flight", |series| {
         FloatGauge(seconds(series.oldest_request.0))
+    });
+}
+
+fn add_limits(page: &mut Page, volumes: &[Series]) {
+    let mut add = |name, help, value: fn(&Series) -> Option<Value>| {
+        let limited = volumes.iter().filter(|s| s.limits.is_limited() || s.throttled_requests > 0);
+        page.add_family(
+            name,
+            help,
+            limited.filter_map(|s| Some((vec![("volume", s.volume.clone())], value(s)?))),
+        );
+    };
+    add("blockd_volume_limit_iops", "Limit on requests per second", |s| {
+        (s.limits.iops > 0).then_some(Gauge(s.limits.iops))
+    });
+    add("blockd_volume_limit_bytes_per_second", "Limit on throughput", |s| {
+        (s.limits.bytes_per_second > 0).then_some(Gauge(s.limits.bytes_per_second))
+    });
+    add("blockd_volume_throttled_requests", "Requests that waited for a limit", |s| {
+        Some(Counter(s.throttled_requests))
+    });
+    add("blockd_volume_throttled_seconds", "Sum of the waits for a limit", |s| {
+        Some(FloatCounter(s.throttled_seconds))
     });
 }
 
@@ -229,6 +253,10 @@ fn add_sessions(page: &mut Page, status: &Status, sessions: &[SessionStatus]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proto::Span;
+    use proto::qos::Limits;
+
+    const LIMITS: Limits = Limits { iops: 3000, bytes_per_second: 125_000_000, burst_ms: 0 };
 
     fn drive(path: &str, state: &'static str) -> DriveReport {
         DriveReport {
@@ -287,13 +315,13 @@ mod tests {
             }],
             ..Status::default()
         };
-        status.completed[0].record(proto::Span::micros(70), Some(0));
-        status.completed[0].record(proto::Span::secs(40), Some(0));
+        status.completed[0].record(Span::micros(70), Some(0));
+        status.completed[0].record(Span::secs(40), Some(0));
         status.session_names.insert(proto::BranchId(3), "v1".into());
         let mut series = Series::default();
-        (series.volume, series.oldest_request) = ("v1".into(), proto::Span::millis(1500));
-        series.io.record(Kind::Write, proto::Span::micros(70), Some(4096));
-        series.io.record(Kind::Write, proto::Span::micros(70), None);
+        (series.volume, series.oldest_request, series.limits) = ("v1".into(), Span::millis(1500), LIMITS);
+        series.io.record(Kind::Write, Span::micros(70), Some(4096));
+        series.io.record(Kind::Write, Span::micros(70), None);
         status.volumes.push(series);
         let round_trip = Some(Duration::from_micros(250));
         status.peers.insert(NodeId(2), PeerTraffic { sent: 8, received: 9, round_trip });

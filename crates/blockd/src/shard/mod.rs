@@ -416,6 +416,7 @@ impl<C: StateMachine> Shard<C> {
                 self.on_nbd(now, |nbd, cx| nbd.set_access(cx, list.users));
                 self.handshaker.admit_clients();
             }
+            ToShard::Watch(WatchUpdate::Limits(update)) => self.exports.hub.set_limits(&update),
             ToShard::Watch(update) => self.deliver(now, Event::Watch(update)),
             ToShard::Volumes { query, response } => {
                 self.on_nbd(now, |nbd, cx| nbd.volumes_resolved(cx, query, response));
@@ -465,6 +466,7 @@ impl<C: StateMachine> Shard<C> {
         self.listeners.clear();
         self.handshaker.stop_listening();
         self.exports.drain();
+        self.deliver_pending(now);
         self.deliver(now, Event::Shutdown);
     }
 

@@ -6,7 +6,9 @@
 use super::connection::Connection;
 use super::{ConnId, Nbd, refuse};
 use crate::clients::ClientId;
+use crate::control::ToControl;
 use crate::export::Context;
+use api::v1::AuditRecord;
 use nbd::{RefusalKind, Refused};
 use proto::VolumeId;
 use proto::access::{Grant, UserAccess};
@@ -52,14 +54,30 @@ impl Nbd {
     }
 
     /// Checks that the client may use `export`, a volume, `VOLUME@SNAPSHOT` or `VOLUME:TICKET`, and remembers the grant.
-    pub(super) fn check_grant(&mut self, cx: &Context, id: ConnId, export: &str) -> Result<(), Refused> {
+    pub(super) fn check_grant(&mut self, cx: &mut Context, id: ConnId, export: &str) -> Result<(), Refused> {
         let Some(conn) = self.connections.get_mut(&id).filter(|conn| conn.client.is_remote()) else {
             return Ok(());
         };
         let volume = volume_of(export);
         let mut grants = self.access.user(&conn.client, conn.key()).into_iter().flat_map(|user| &user.grants);
         conn.grant = grants.find(|grant| grant.name == volume).cloned();
-        conn.grant.as_ref().map(drop).ok_or_else(|| refusal(&cx.hub.node, &conn.client, export))
+        if conn.grant.is_some() {
+            return Ok(());
+        }
+        let record = audit_record(&conn.client, export).map(|record| record.denied("no grant, or no such volume"));
+        cx.hub.to_control.extend(record.map(|record| ToControl::Audit(Box::new(record))));
+        Err(refusal(&cx.hub.node, &conn.client, export))
+    }
+
+    /// Reports for the audit log that a client has opened its export, if it is a remote one.
+    pub(super) fn audit_open(&self, cx: &mut Context, id: ConnId, read_only: bool) {
+        if let Some(conn) = self.connections.get(&id)
+            && let Some(record) = conn.export.and_then(|export| audit_record(&conn.client, cx.hub.name(export)?))
+        {
+            let read_only = read_only || conn.grant.as_ref().is_some_and(|grant| grant.read_only);
+            let detail = if read_only { "read-only" } else { "read-write" }.into();
+            cx.hub.to_control.push(ToControl::Audit(Box::new(AuditRecord { detail, ..record })));
+        }
     }
 
     /// Binds a remote client to its grant for the volume that was actually opened.
@@ -90,6 +108,13 @@ impl Nbd {
         }
         response
     }
+}
+
+/// Returns `None` for a local client. The record omits the ticket in the export's name.
+fn audit_record(client: &ClientId, export: &str) -> Option<AuditRecord> {
+    let ClientId::User { name, address } = client else { return None };
+    let object = export.split_once(':').map_or(export, |(volume, _)| volume);
+    Some(AuditRecord::new(Some(format!("user/{name}")), Some(*address), api::audit::NBD_OPEN, object))
 }
 
 fn volume_of(export: &str) -> &str {

@@ -575,7 +575,10 @@ impl FrontEnd for Nbd {
         checked.map_err(|refused| self.reply_export(ConnId(client), Err(refused))).is_ok()
     }
 
-    fn opened(&mut self, _: &mut Context, client: u64, result: Result<Disk, Refusal>) {
+    fn opened(&mut self, cx: &mut Context, client: u64, result: Result<Disk, Refusal>) {
+        if let Ok(disk) = &result {
+            self.audit_open(cx, ConnId(client), disk.read_only);
+        }
         let describe =
             |Disk { size, read_only, .. }| nbd::Export { size, read_only, description: String::new() };
         self.reply_export(ConnId(client), result.map(describe).map_err(convert::refused));

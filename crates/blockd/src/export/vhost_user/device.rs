@@ -379,6 +379,10 @@ impl Device {
                 slot.interrupt();
             }
             let is_busy = slot.running.as_ref().is_some_and(|(queue, _)| queue.in_flight() > 0);
+            // The hypervisor pauses the guest until the queue has stopped, for example at the end of a live migration.
+            if let (Volume::Open(export), true) = (self.volume, is_busy && slot.stopped.is_some()) {
+                cx.hub.expedite(export);
+            }
             if slot.stopped.is_none() || is_busy || slot.source().is_some() {
                 continue;
             }
