@@ -6,7 +6,7 @@
 use super::locked;
 use super::window::Windows;
 use crate::control::member::{ClusterSnapshot, Member};
-use crate::control::{Status, ToShard};
+use crate::control::{Status, ToShard, pools};
 use crate::net::PeerTraffic;
 use api::telemetry::REPORT_INTERVAL;
 use api::v1::{LinkActivity, NodeReport, SpaceReport};
@@ -40,6 +40,7 @@ pub async fn run(member: Arc<Member>, windows: Arc<Mutex<Windows>>, metrics_addr
         report.wall_ms = daemon::wall_ms();
         if let Some(response) = member.metad.report(report).await {
             space.is_delivered = !response.needs_space;
+            pools::reconcile(&member, response.drives).await;
         }
     }
 }
