@@ -469,16 +469,7 @@ impl World {
         if let Some((branch, _)) = before.filter(|_| tied(&self.metad.state) != before) {
             self.check_flatten(branch);
         }
-        match &command.op {
-            _ if outcome.changes.is_empty() => {}
-            Op::VolumeResize { .. } => self.counts.operator(Operator::Grown),
-            Op::MoveFinished { job } if outcome.response == Response::Internal(true) => self.check_placed(*job),
-            Op::VolumeSet { .. } if outcome.changes.iter().any(|c| c.table == meta::Table::Branches) => {
-                self.counts.operator(Operator::CopiesChanged);
-            }
-            Op::Shrunk { written: None, .. } => self.counts.operator(Operator::Shrunk),
-            _ => {}
-        }
+        self.note_outcome(&command.op, &outcome);
         let changed = |tables: &[meta::Table]| outcome.changes.iter().any(|c| tables.contains(&c.table));
         if changed(&[meta::Table::Snapshots, meta::Table::Branches]) {
             self.snapshots_changed();
@@ -495,6 +486,22 @@ impl World {
             self.serve(ServiceEvent::Applied { proposal, index, response: outcome.response });
         }
         self.serve(ServiceEvent::StateChanged);
+    }
+
+    /// Counts the operator's commands that took effect, and checks a finished move.
+    fn note_outcome(&mut self, op: &Op, outcome: &meta::Outcome) {
+        match op {
+            _ if outcome.changes.is_empty() => {}
+            Op::VolumeResize { .. } => self.counts.operator(Operator::Grown),
+            Op::MoveFinished { job } if outcome.response == Response::Internal(true) => {
+                self.check_placed(*job)
+            }
+            Op::VolumeSet { .. } if outcome.changes.iter().any(|c| c.table == meta::Table::Branches) => {
+                self.counts.operator(Operator::CopiesChanged);
+            }
+            Op::Shrunk { written: None, .. } => self.counts.operator(Operator::Shrunk),
+            _ => {}
+        }
     }
 
     /// Reports newly committed chunk configurations to the damage tracker.

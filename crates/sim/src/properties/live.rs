@@ -52,7 +52,9 @@ impl World {
         if let Some(reason) = self.unfinished_reader() {
             return Some(reason);
         }
-        if let Some(reason) = self.pending_view_work().or_else(|| self.pending_repair()).or_else(|| self.pending_move()) {
+        if let Some(reason) =
+            self.pending_view_work().or_else(|| self.pending_repair()).or_else(|| self.pending_move())
+        {
             return Some(reason);
         }
         let mut stores = (0..self.hosts.len()).flat_map(|host| self.stores(host));

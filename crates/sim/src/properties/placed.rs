@@ -23,7 +23,8 @@ impl World {
     /// Describes a move that has not finished, or a volume that still needs one.
     pub fn pending_move(&self) -> Option<String> {
         self.scenario.pools?;
-        let running = self.running_relocation().map(|job| format!("{:?} is running", self.metad.state.jobs()[&job]));
+        let running =
+            self.running_relocation().map(|job| format!("{:?} is running", self.metad.state.jobs()[&job]));
         running.or_else(|| self.metad.state.volumes().keys().find_map(|volume| self.misplaced_chunk(*volume)))
     }
 
@@ -33,7 +34,8 @@ impl World {
         state.branches_of(volume).find_map(|branch| {
             let (chunk, config) = self.metad.configurations(branch).into_iter().find(|(_, config)| {
                 let locations = || config.members.iter().map(|member| member.location);
-                let zones = BTreeSet::from_iter(locations().map(|location| &state.nodes()[&location.node].zone));
+                let zones =
+                    BTreeSet::from_iter(locations().map(|location| &state.nodes()[&location.node].zone));
                 locations().any(|location| state.pool_of(location.drive) != placement.pool)
                     || (placement.domain == FailureDomain::Zone && zones.len() < config.members.len())
             })?;

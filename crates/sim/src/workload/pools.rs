@@ -19,7 +19,8 @@ impl World {
     pub fn create_pools(&mut self) {
         if self.scenario.pools.is_some() {
             let drives = self.hosts.iter().map(|host| host.disks[1].id).collect();
-            let op = PoolOp::Assign { pool: POOLS[1].into(), create: true, from: None, drives, keep_data: false };
+            let op =
+                PoolOp::Assign { pool: POOLS[1].into(), create: true, from: None, drives, keep_data: false };
             self.metad.apply_directly(Op::LevelRaise { to: FeatureLevel::PROVISIONING });
             self.metad.apply_directly(Op::Pools(op));
         }
@@ -31,7 +32,10 @@ impl World {
         self.schedule_step(after, FaultStep::Pools);
         if self.phase != Phase::Faults {
             let state = &self.metad.state;
-            let misplaced = state.volumes().iter().filter(|(v, _)| state.misplaced_replicas(**v, &state.placement(**v)) > 0);
+            let misplaced = state
+                .volumes()
+                .iter()
+                .filter(|(v, _)| state.misplaced_replicas(**v, &state.placement(**v)) > 0);
             for name in Vec::from_iter(misplaced.map(|(_, volume)| volume.name.clone())) {
                 self.move_volume(name, None, None);
             }
@@ -56,12 +60,20 @@ impl World {
     }
 
     fn move_volume(&mut self, name: String, pool: Option<String>, domain: Option<FailureDomain>) {
-        self.submit_admin(AdminRequest::Pools(PoolRequest::Move { name, pool, domain, zones: None, used: None }));
+        self.submit_admin(AdminRequest::Pools(PoolRequest::Move {
+            name,
+            pool,
+            domain,
+            zones: None,
+            used: None,
+        }));
     }
 
     /// Returns a running job that moves a volume or clears a drive.
     pub fn running_relocation(&self) -> Option<proto::JobId> {
         let mut running = self.metad.state.jobs().iter().filter(|(_, job)| job.state == JobState::Running);
-        running.find(|(_, job)| matches!(job.kind, JobKind::MoveVolume { .. } | JobKind::PoolChange)).map(|(id, _)| *id)
+        running
+            .find(|(_, job)| matches!(job.kind, JobKind::MoveVolume { .. } | JobKind::PoolChange))
+            .map(|(id, _)| *id)
     }
 }
