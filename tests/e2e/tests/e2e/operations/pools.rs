@@ -22,7 +22,12 @@ fn add_pool(cluster: &Cluster) -> Result<()> {
 /// Returns the number of replicas on the drives of a pool.
 fn replicas_in(cluster: &Cluster, pool: &str) -> Result<u64> {
     let drives = cluster.json("drive list")?;
-    drives.list("drives")?.iter().filter(|drive| drive["pool"] == pool).map(|drive| drive.uint("replicas")).sum()
+    drives
+        .list("drives")?
+        .iter()
+        .filter(|drive| drive["pool"] == pool)
+        .map(|drive| drive.uint("replicas"))
+        .sum()
 }
 
 /// The volume has 8 chunks, and so 24 replicas.
@@ -67,7 +72,7 @@ fn zone_of(node: &str) -> u32 {
 }
 
 fn ensure_one_copy_per_zone(cluster: &Cluster) -> Result<()> {
-    let volume = cluster.json("volume show v --chunks")?;
+    let volume = cluster.json("volume show v --chunks 8")?;
     ensure!(volume.list("chunks")?.len() == 8, "{volume}");
     for chunk in volume.list("chunks")? {
         let nodes = chunk.strings("replicas", "node")?;
@@ -109,12 +114,19 @@ fn losing_a_zone_and_then_all_metadata_loses_neither_data_nor_pools() -> Result<
     cluster.verify("v")?;
 
     let id = cluster.json("cluster status")?.string("cluster")?.to_owned();
-    replace_all_metads(&cluster, "all", &format!("cluster recover-from-drives --cluster {id} --name dev --offline"))?;
+    replace_all_metads(
+        &cluster,
+        "all",
+        &format!("cluster recover-from-drives --cluster {id} --name dev --offline"),
+    )?;
     enroll_nodes(&cluster)?;
     cluster.start("all")?;
     eventually(120, || cluster.wait("v", "healthy"))?;
     assert_eq!(cluster.show("v")?.string("pool/name")?, "fast");
-    assert_eq!((cluster.json("pool show fast")?.list("drives")?.len(), replicas_in(&cluster, "default")?), (6, 0));
+    assert_eq!(
+        (cluster.json("pool show fast")?.list("drives")?.len(), replicas_in(&cluster, "default")?),
+        (6, 0)
+    );
     cluster.check("n1", "v", "v.log")?;
     cluster.destroy()
 }
