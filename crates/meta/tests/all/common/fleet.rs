@@ -65,6 +65,8 @@ pub struct FakeNode {
     pub sessions: BTreeMap<BranchId, FakeSession>,
     /// Branches for which the node is assigned to run a maintenance session.
     pub assigned: BTreeSet<BranchId>,
+    /// The updates of the volumes' limits that the node has received.
+    pub limits: Vec<proto::qos::LimitsUpdate>,
     /// Watch updates that the node has not processed yet.
     pub inbox: Vec<WatchUpdate>,
     /// The number of replicas erased on metad's orders.
@@ -367,6 +369,7 @@ impl Fleet {
         }
         let node = self.nodes.get_mut(&id).expect("pushed to a known node");
         match &update {
+            WatchUpdate::Limits(update) => node.limits.push(update.clone()),
             WatchUpdate::Assigned(branches) => node.assigned = branches.iter().copied().collect(),
             WatchUpdate::Fenced { branch, epoch } => {
                 node.sessions.retain(|b, s| b != branch || s.epoch >= *epoch)

@@ -11,6 +11,7 @@ mod drive_usage;
 mod dry_run;
 mod flapping;
 mod health;
+mod limits;
 mod maintenance;
 mod ok_to_stop;
 mod pools;
