@@ -10,6 +10,7 @@ use client::control::Control;
 use crossterm::cursor::MoveTo;
 use crossterm::terminal::{Clear, ClearType};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use serde_json::Value;
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
@@ -56,7 +57,14 @@ pub async fn show(
 
 /// Text contains ages, which change even if nothing happens, and JSON contains details that the text omits.
 fn has_changed(before: &Output, after: &Output, format: Format) -> bool {
-    before.json != after.json && (format != Format::Table || before.text != after.text)
+    // The action of a health check may contain a countdown.
+    let facts = |output: &Output| {
+        let mut json = output.json.clone();
+        let checks = json.get_mut("checks").and_then(Value::as_array_mut).into_iter().flatten();
+        checks.for_each(|check| check["action"] = Value::Null);
+        json
+    };
+    facts(before) != facts(after) && (format != Format::Table || before.text != after.text)
 }
 
 /// Standard output, as a sequence of results that are appended to each other.
@@ -188,5 +196,7 @@ mod tests {
         assert!(has_changed(&output(1, "for 1s"), &output(2, "for 0s"), Format::Table));
         assert!(!has_changed(&output(1, "a"), &output(2, "a"), Format::Table));
         assert!(has_changed(&output(1, "a"), &output(2, "a"), Format::Json));
+        let countdown = |action: &str| Output::new("x/1", json!({"checks": [{"action": action}]}), action);
+        assert!(!has_changed(&countdown("in 9 s"), &countdown("in 8 s"), Format::Json));
     }
 }

@@ -24,11 +24,17 @@ pub fn throughput(bytes_per_second: f64) -> String {
 pub fn latency(seconds: f64) -> String {
     match seconds * 1000.0 {
         ..=0.0 => String::new(),
+        ..0.01 => "<0.01ms".into(),
         ms @ ..9.995 => format!("{ms:.2} ms"),
         ms @ ..99.95 => format!("{ms:.1} ms"),
         ms @ ..999.5 => format!("{ms:.0} ms"),
         _ => format!("{seconds:.1} s"),
     }
+}
+
+/// Formats the mean latency of operations that occur at `rate`. It is 0 if they are too fast for blockd's clock.
+pub fn mean_latency(rate: f64, seconds: f64) -> String {
+    latency(if rate > 0.0 { seconds.max(f64::MIN_POSITIVE) } else { 0.0 })
 }
 
 /// Formats `part` as a percentage of `whole`. The result is empty if `whole` is 0.
@@ -58,6 +64,7 @@ mod tests {
     fn figures_keep_about_three_digits() {
         let latencies = [0.0, 0.000_054, 0.009_999, 0.25, 0.999_9, 31.0].map(latency);
         assert_eq!(latencies, ["", "0.05 ms", "10.0 ms", "250 ms", "1.0 s", "31.0 s"]);
+        assert_eq!([mean_latency(0.0, 0.0), mean_latency(1.0, 0.0)], ["", "<0.01ms"]);
         assert_eq!([0.0, 0.5, 9.99, 12_345.6].map(per_second), ["0", "0.5", "10", "12346"]);
         assert_eq!([percent(1, 0), percent(999, 1000), percent(u64::MAX, u64::MAX)], ["", "99%", "100%"]);
     }

@@ -3,7 +3,7 @@
 //! The current rates come from the leader's sample. The longer periods are kept only by the node on which the volume
 //! is attached, so the leader has to ask the nodes for them.
 
-use super::rates::{self, latency, per_second, throughput};
+use super::rates::{self, latency, mean_latency, per_second, throughput};
 use crate::commands::volume::{fetch, used_text};
 use crate::context::Context;
 use crate::error::Result;
@@ -156,7 +156,8 @@ fn current_table(io: &v1::IoRates) -> String {
         ("write", io.write_iops, throughput(io.write_bytes_per_second), io.write_latency_seconds),
         ("flush", io.flush_iops, String::new(), io.flush_latency_seconds),
     ];
-    let rows = rows.map(|(name, iops, bytes, mean)| [name.into(), per_second(iops), bytes, latency(mean)]);
+    let rows = rows
+        .map(|(name, iops, bytes, mean)| [name.into(), per_second(iops), bytes, mean_latency(iops, mean)]);
     table(&[&title("NOW"), "IOPS", "THROUGHPUT", "MEAN"], rows)
 }
 
@@ -169,7 +170,8 @@ fn totals_table(
     let rows = operations(totals).map(|(name, operation)| {
         let [count, bytes] = amounts(&operation);
         let [p50, p99, p999] = QUANTILES.map(|quantile| latency(operation.quantile_seconds(quantile)));
-        let (bytes, mean) = (text_if(name != "flush", bytes), latency(operation.mean_seconds()));
+        let (bytes, mean) =
+            (text_if(name != "flush", bytes), mean_latency(operation.count as f64, operation.mean_seconds()));
         [name.into(), count, bytes, mean, p50, p99, p999, operation.errors.to_string()]
     });
     table(&[&title(header[0]), header[1], header[2], "MEAN", "P50", "P99", "P99.9", "ERRORS"], rows)

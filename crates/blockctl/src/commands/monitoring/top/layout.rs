@@ -3,7 +3,7 @@
 use super::overview::{Column, Overview, Row};
 use super::{Sort, State, View};
 use crate::commands::monitoring::df::usable_text;
-use crate::commands::monitoring::rates::{latency, per_second, throughput};
+use crate::commands::monitoring::rates::{mean_latency, per_second, throughput};
 use crate::output::{count, text_if, time_of_day};
 use api::v1::{ClusterSample, Health};
 use clap::ValueEnum;
@@ -71,7 +71,7 @@ fn summary(sample: &ClusterSample) -> [Line; SUMMARY_LINES] {
             "{label:7} {:>7} IOPS  {:>11}  {:>7}",
             per_second(iops),
             throughput(bytes),
-            latency(mean)
+            mean_latency(iops, mean)
         );
         line(Style::Plain, text.trim_end())
     };
@@ -99,9 +99,9 @@ impl Grid {
         };
         let mut columns = Vec::from_iter(view.columns().into_iter().enumerate().map(measure));
         while columns.iter().map(|(_, _, width)| width + GAP.len()).sum::<usize>() - GAP.len() > width
-            && let Some(last) = (1..columns.len()).max_by_key(|index| columns[*index].1.rank)
+            && let Some(highest @ 1..) = columns.iter().map(|(_, column, _)| column.rank).max()
         {
-            columns.remove(last);
+            columns.retain(|(_, column, _)| column.rank < highest);
         }
         Grid(columns)
     }

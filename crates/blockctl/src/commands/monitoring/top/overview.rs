@@ -2,7 +2,7 @@
 
 use super::{Sort, View};
 use crate::commands::monitoring::df::{self, node_state};
-use crate::commands::monitoring::rates::{self, latency, per_second, percent, throughput};
+use crate::commands::monitoring::rates::{self, latency, mean_latency, per_second, percent, throughput};
 use crate::error::Result;
 use crate::output::{drive_id, list, text_if};
 use api::v1::{self, IoRates};
@@ -51,7 +51,7 @@ pub struct Column {
     pub title: &'static str,
     /// For figures, which are aligned right, the width that keeps the column from jumping. 0 for text.
     pub figure_width: usize,
-    /// On a narrow screen, the columns with the highest rank are omitted first.
+    /// On a narrow screen, the columns with the highest rank are omitted first. Rank 0 always stays.
     pub rank: u8,
 }
 
@@ -65,8 +65,8 @@ const fn figure(title: &'static str, figure_width: usize, rank: u8) -> Column {
 
 /// The columns that every table has in its middle. [`io_cells`] fills them.
 const IO_COLUMNS: [Column; 7] = [
-    figure("R/S", 6, 1),
-    figure("W/S", 6, 1),
+    figure("R/S", 5, 1),
+    figure("W/S", 5, 1),
     figure("READ", 11, 3),
     figure("WRITE", 11, 3),
     figure("R-LAT", 7, 2),
@@ -81,8 +81,8 @@ fn io_cells(io: Option<IoRates>) -> [String; 7] {
         per_second(io.write_iops),
         throughput(io.read_bytes_per_second),
         throughput(io.write_bytes_per_second),
-        latency(io.read_latency_seconds),
-        latency(io.write_latency_seconds),
+        mean_latency(io.read_iops, io.read_latency_seconds),
+        mean_latency(io.write_iops, io.write_latency_seconds),
         latency(io.p99_latency_seconds),
     ]
 }
