@@ -1,0 +1,9 @@
+---
+galaxy_info:
+  author: The blockd authors
+  description: Connect a blockd cluster to Prometheus, Grafana and a webhook
+  license: Apache-2.0
+  min_ansible_version: "2.19"
+  platforms:
+    - name: Debian
+      versions: [bookworm, trixie]
