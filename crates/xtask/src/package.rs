@@ -18,7 +18,7 @@ const MAINTAINER: &str = "The blockd authors <blockd@users.noreply.github.com>";
 const NEXT_VERSION_FEATURES: &str = "--features blockd/next-version,metad/next-version";
 
 /// The files of `deploy/debian` that are installed unchanged, each with its destination and mode.
-const FILES: [(&str, &str, u32); 16] = [
+const FILES: [(&str, &str, u32); 18] = [
     ("preinst", "DEBIAN/preinst", 0o755),
     ("postinst", "DEBIAN/postinst", 0o755),
     ("prerm", "DEBIAN/prerm", 0o755),
@@ -26,6 +26,8 @@ const FILES: [(&str, &str, u32); 16] = [
     // Debian 12's tools look for units below /lib, which is a link to /usr/lib in both releases.
     ("blockd.service", "lib/systemd/system/blockd.service", 0o644),
     ("blockd.socket", "lib/systemd/system/blockd.socket", 0o644),
+    ("blockd-smart.service", "lib/systemd/system/blockd-smart.service", 0o644),
+    ("blockd-smart.timer", "lib/systemd/system/blockd-smart.timer", 0o644),
     ("metad.service", "lib/systemd/system/metad.service", 0o644),
     ("blockd-map@.service", "lib/systemd/system/blockd-map@.service", 0o644),
     ("blockd-mapd.socket", "lib/systemd/system/blockd-mapd.socket", 0o644),
@@ -36,6 +38,14 @@ const FILES: [(&str, &str, u32); 16] = [
     ("copyright", "usr/share/doc/blockd/copyright", 0o644),
     ("blockd.toml", "usr/share/doc/blockd/examples/blockd.toml", 0o644),
     ("metad.toml", "usr/share/doc/blockd/examples/metad.toml", 0o644),
+];
+
+/// The files that are installed in `/usr/share/blockd/monitoring`, where the Ansible role reads them.
+const MONITORING_FILES: [(&str, &str); 4] = [
+    ("deploy/monitoring", "prometheus.yml"),
+    ("deploy/monitoring", "rules.yml"),
+    ("deploy/monitoring", "grafana-dashboard.json"),
+    ("docs/guides", "runbook.md"),
 ];
 
 const COMPLETIONS: [(&str, &str); 3] = [
@@ -95,6 +105,10 @@ pub fn build(options: &Options) -> Result<PathBuf> {
     let tree = Tree(scratch.path().join("debian/blockd"));
     for (source, destination, mode) in FILES {
         tree.write(destination, fs::read(Path::new("deploy/debian").join(source))?, mode)?;
+    }
+    for (dir, name) in MONITORING_FILES {
+        let content = fs::read(Path::new(dir).join(name))?;
+        tree.write(&format!("usr/share/blockd/monitoring/{name}"), content, 0o644)?;
     }
     tree.add_programs(&bin_dir)?;
     let time = source_time()?;
