@@ -69,6 +69,12 @@ impl Disk {
         self.request("slow").map(drop)
     }
 
+    /// Makes every further read take 100 ms.
+    #[allow(dead_code, reason = "not every test that includes this file needs a slow drive")]
+    pub fn slow_down_reads(&mut self) -> Result<()> {
+        self.request("slow-reads").map(drop)
+    }
+
     /// Cuts the power. Returns the number of unflushed pages, and how many of them were lost and torn.
     pub fn off(&mut self) -> Result<[u64; 3]> {
         let response = self.request("off")?;

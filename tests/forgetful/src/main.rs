@@ -8,6 +8,7 @@
 //! | --- | --- | --- |
 //! | `hold` | flushes block until the power cut | `held` |
 //! | `slow` | every further write takes 100 ms | `slow` |
+//! | `slow-reads` | every further read takes 100 ms | `slow` |
 //! | `off` | cuts the power | the numbers of unflushed, lost and torn pages |
 //! | `on` | restores the power | `on` |
 
@@ -24,7 +25,7 @@ const CANNOT_MOUNT: i32 = 3;
 
 /// Mount a file system that loses unflushed writes on a simulated power cut
 ///
-/// Reads the commands hold, slow, off and on from standard input, and unmounts when the input ends.
+/// Reads the commands hold, slow, slow-reads, off and on from standard input, and unmounts when the input ends.
 #[derive(Parser)]
 struct Args {
     /// Directory that stores the files
@@ -55,6 +56,10 @@ fn main() -> Result<()> {
                 disk.slow_down();
                 println!("slow");
             }
+            "slow-reads" => {
+                disk.slow_down_reads();
+                println!("slow");
+            }
             "off" => {
                 let cut = disk.drive().power_off()?;
                 disk.release();
@@ -64,7 +69,7 @@ fn main() -> Result<()> {
                 disk.drive().power_on();
                 println!("on");
             }
-            other => bail!("unknown command {other:?}; expected hold, slow, off or on"),
+            other => bail!("unknown command {other:?}; expected hold, slow, slow-reads, off or on"),
         }
     }
     session.umount_and_join().context("unmounting")

@@ -23,8 +23,8 @@ const TTL: Duration = Duration::ZERO;
 /// Bypasses the page cache, which would keep serving data that a power cut has lost.
 const UNCACHED: FopenFlags = FopenFlags::FOPEN_DIRECT_IO.union(FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES);
 
-/// The latency of a write after `Disk::slow_down`.
-const SLOW_WRITE: Duration = Duration::from_millis(100);
+/// The latency of a write after `Disk::slow_down`, and of a read after `Disk::slow_down_reads`.
+const SLOW_LATENCY: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
 pub struct Disk {
@@ -32,12 +32,18 @@ pub struct Disk {
     /// The flushes that are blocked until the power cut, or `None` if flushes complete normally.
     held: Arc<Mutex<Option<Vec<ReplyEmpty>>>>,
     slow: Arc<AtomicBool>,
+    slow_reads: Arc<AtomicBool>,
 }
 
 pub fn mount(backing_dir: &Path, at: &Path, seed: u64) -> Result<(Disk, BackgroundSession)> {
     let backing_dir = backing_dir.canonicalize().with_context(|| backing_dir.display().to_string())?;
     let drive = Drive::new(INodeNo::ROOT.0, backing_dir, seed);
-    let disk = Disk { drive: Arc::new(Mutex::new(drive)), held: Arc::default(), slow: Arc::default() };
+    let disk = Disk {
+        drive: Arc::new(Mutex::new(drive)),
+        held: Arc::default(),
+        slow: Arc::default(),
+        slow_reads: Arc::default(),
+    };
     let mut config = Config::default();
     config.mount_options = vec![MountOption::FSName("forgetful".into()), MountOption::DefaultPermissions];
     let session = fuser::spawn_mount(disk.clone(), at, &config)
@@ -55,6 +61,10 @@ impl Disk {
     /// Delays the response to all further writes.
     pub fn slow_down(&self) {
         self.slow.store(true, Ordering::Relaxed);
+    }
+    /// Delays the response to all further reads.
+    pub fn slow_down_reads(&self) {
+        self.slow_reads.store(true, Ordering::Relaxed);
     }
     /// Blocks all further flushes.
     pub fn hold(&self) {
@@ -247,6 +257,12 @@ impl Filesystem for Disk {
         reply: ReplyData,
     ) {
         match self.with(|d| read(d.file(handle.0)?, offset, size as usize)) {
+            Ok(bytes) if self.slow_reads.load(Ordering::Relaxed) => {
+                std::thread::spawn(move || {
+                    std::thread::sleep(SLOW_LATENCY);
+                    reply.data(&bytes);
+                });
+            }
             Ok(bytes) => reply.data(&bytes),
             Err(e) => reply.error(Errno::from(e)),
         }
@@ -272,7 +288,7 @@ impl Filesystem for Disk {
             // Sleeping here would also delay all other requests.
             Ok(()) if self.slow.load(Ordering::Relaxed) => {
                 std::thread::spawn(move || {
-                    std::thread::sleep(SLOW_WRITE);
+                    std::thread::sleep(SLOW_LATENCY);
                     reply.written(len);
                 });
             }
