@@ -1,4 +1,4 @@
-//! The health codes that `blockctl cluster status` reports.
+//! The health codes that `blockctl cluster status` and `blockctl doctor` report.
 
 use super::Entry;
 
@@ -6,16 +6,27 @@ use super::Entry;
 pub const HEALTH: &[Entry] = entries! {
     /// A blockd renews its certificate after a third of its lifetime, and this one has been unable to. Once the
     /// certificate has expired, the node can reach neither metad nor its peers. The node's log gives the reason,
-    /// which is often a full or read-only `state_dir`. `blockctl doctor` also checks the users' certificates.
-    CERTIFICATE_EXPIRING "A node's certificate expires soon"
+    /// which is often a full or read-only `state_dir`.
+    ///
+    /// `blockctl doctor` also uses this code for metads, users and API tokens. The last two are never renewed
+    /// automatically: run `blockctl user create --replace` or `blockctl token create --replace`.
+    CERTIFICATE_EXPIRING "A certificate expires soon"
 
     /// The leader's clock differs from that of most nodes by more than a minute. Correct it, for
     /// example with NTP. Until then, policies neither create nor delete snapshots. Everything else
-    /// works normally.
-    CLOCK_SKEW "Clock of the metad leader is wrong"
+    /// works normally. `blockctl doctor` reports any host whose clock is off by more than five seconds.
+    CLOCK_SKEW "A host's clock is wrong"
+
+    /// At the growth rate of the last two weeks, the cluster is full within 14 days. Add drives or free space.
+    /// `blockctl df` shows the forecast. Only `blockctl doctor` reports this.
+    CLUSTER_FILLING_UP "Cluster will be full soon"
 
     /// Volumes cannot be created yet. Run `blockctl drive add PATH` on each storage node.
     CLUSTER_NO_DRIVES "Cluster has no drives"
+
+    /// If the named node fails, the others lack the space to rebuild its replicas, and volumes stay degraded until
+    /// it returns. Add drives or free space. Only `blockctl doctor` reports this.
+    CLUSTER_NO_REBUILD_SPACE "Too little space to rebuild a node"
 
     /// The sizes of the volumes, multiplied by their copies, exceed `overcommit_percent` (default 400) of
     /// the drives' capacity. The largest volume is left out while the cluster is less than half full.
@@ -74,6 +85,15 @@ pub const HEALTH: &[Entry] = entries! {
     /// replicas, and then drain and remove this drive. E1106 lists the steps.
     DRIVE_ROLLED_BACK "Drive was restored from an image or copied"
 
+    /// The drive takes more than 20 ms per operation, and is ten times slower than drives with a comparable load.
+    /// Check its SMART data, the kernel log, and whether other programs use the device. If the device is at fault,
+    /// retire it with `blockctl drive drain DRIVE`. Only `blockctl doctor` reports this.
+    DRIVE_SLOW "Drive is much slower than the others"
+
+    /// A test read of `blockctl doctor` has failed or timed out, although the drive still counts as up. The kernel
+    /// log of its node usually gives the reason. blockd fails a drive that hangs after `drive_timeout_secs`.
+    DRIVE_TEST_FAILED "Drive has failed a test read"
+
     /// Usage is above `warn_percent` (default 80). Writes are not affected yet. Plan to free space or
     /// add drives.
     DRIVE_USAGE_HIGH "Drive is filling up"
@@ -81,6 +101,19 @@ pub const HEALTH: &[Entry] = entries! {
     /// The device has used 90 % or more of its rated write endurance. Drives that were bought together wear out
     /// together, so replace them one at a time before they fail.
     DRIVE_WEARING_OUT "Drive is wearing out"
+
+    /// Two running nodes cannot connect to each other's data port. Check the cables, switches, routes and
+    /// firewalls between them. Only `blockctl doctor` reports this.
+    LINK_DOWN "Network between two nodes is partitioned"
+
+    /// Small packets pass between two nodes but full-size ones are lost, or the nodes have different MTUs.
+    /// Connections then work until they carry data. Set the same MTU on all nodes and on every switch between them.
+    /// For an MTU of 9000, `ping -M do -s 8972 PEER` tests the path. Only `blockctl doctor` reports this.
+    LINK_MTU_MISMATCH "MTU mismatch between two nodes"
+
+    /// Packets or connections pass between two nodes in only one direction. The usual cause is a firewall rule on
+    /// the node that cannot be reached, or a missing route on the other. Only `blockctl doctor` reports this.
+    LINK_ONE_WAY "One-way partition between two nodes"
 
     /// The metad is missing much of the Raft log. It catches up automatically. Until then, it does not
     /// count as able to take over from the leader.
@@ -100,6 +133,10 @@ pub const HEALTH: &[Entry] = entries! {
     /// down, or repair the network between them. `blockctl doctor` names them.
     METAD_NO_QUORUM "The metads have no leader"
 
+    /// `blockctl doctor` has received no response from any metad of a cluster. Start the metads, and check the
+    /// addresses, the network and the client certificate.
+    METAD_UNREACHABLE "No metad responds"
+
     /// The node was stopped, has sent no heartbeat for `node_dead` (default 2 seconds), or can reach
     /// fewer than half of its peers. After `down_out` (default 10 minutes), its replicas are rebuilt on
     /// other nodes that have free capacity.
@@ -116,9 +153,17 @@ pub const HEALTH: &[Entry] = entries! {
     /// node will not return.
     NODE_MAINTENANCE "Node is in maintenance"
 
+    /// `blockctl doctor` passes on a line from the node's `/healthz` page that no other finding covers, such as a
+    /// volume that waits to attach. The node's log has the details.
+    NODE_PROBLEM "Node reports a problem"
+
     /// The leader does not know the state of these nodes, because it was just elected or their blockd
     /// has just exited or started. Within seconds, each node either reports or is marked down.
     NODE_UNREPORTED "Nodes have not reported"
+
+    /// The node counts as up, but has sent no result to `blockctl doctor` within eight seconds. That is normal for a
+    /// moment after a restart or an election. Otherwise check the node's log, its load and its network to the metads.
+    NODE_UNRESPONSIVE "Node has not examined itself"
 
     /// A policy's snapshot has been due for ten minutes. `blockctl policy show POLICY` gives the
     /// reason. For example, policies skip a volume that has a replica on a full drive, because
@@ -180,6 +225,10 @@ pub const HEALTH: &[Entry] = entries! {
     /// used in its place. Start the nodes that are down. The warning ends when a second replica is
     /// in-sync.
     VOLUME_SINGLE_COPY "Volumes run on a single copy"
+
+    /// The volume's requests of the last minute took more than 20 ms on average. `blockctl doctor VOLUME` reports
+    /// this, and shows whether the event loop, the network, a drive or queueing takes the most time.
+    VOLUME_SLOW "Volume has a high latency"
 
     /// A guest has been waiting for a request for at least five seconds. The message names the likely
     /// cause and the nodes involved. The request is not lost, and completes once the cause is resolved.

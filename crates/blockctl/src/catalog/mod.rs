@@ -74,7 +74,7 @@ mod tests {
     /// Codes are literals in the crates that raise them, so this test finds them by scanning the sources.
     #[test]
     fn the_catalog_lists_exactly_the_codes_that_can_be_raised() {
-        let crates = ["api", "blockctl", "blockd", "client", "meta", "metad"];
+        let crates = ["api", "blockctl", "blockd", "client", "dashboard", "meta", "metad", "monitor"];
         let parent = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let source = crates.map(|name| source_code(&parent.join(name).join("src"))).concat();
         // Dates, such as those in the help text, stay in one piece because `-` does not split words.
@@ -88,9 +88,11 @@ mod tests {
             .map(|word| format!("E{word}"));
         let health = source.split('"').filter(|literal| {
             let prefixes = [
+                "CERTIFICATE_",
                 "CLOCK_",
                 "CLUSTER_",
                 "DRIVE_",
+                "LINK_",
                 "METAD_",
                 "NODE_",
                 "POLICY_",

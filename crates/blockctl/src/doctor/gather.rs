@@ -1,0 +1,247 @@
+//! Collects the evidence. Requests run concurrently, and each has a timeout, so a daemon that hangs costs seconds.
+
+use super::evidence::{Evidence, Metad};
+use crate::admin;
+use crate::context::Context;
+use crate::dev::Role;
+use crate::error::{CliError, Result, exit};
+use crate::output::now_ms;
+use api::error::root_cause;
+use api::v1::blockd_admin_client::BlockdAdminClient;
+use api::v1::{self, ClusterSample};
+use client::control::{Control, ControlError, Rpc, connect};
+use pki::{Subject, Tls};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+/// How long to wait for a leader. It covers one metad that hangs, and an election.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(8);
+/// The leader waits eight seconds for the nodes.
+const EXAMINE_TIMEOUT: Duration = Duration::from_secs(12);
+/// How long to wait for a daemon's description of itself.
+const DAEMON_TIMEOUT: Duration = Duration::from_secs(3);
+/// The error code with which the client reports a call that metad does not know.
+const UNKNOWN_CALL: u32 = 1910;
+/// The number of a clone's ancestors that count as part of its path.
+const PARENTS_MAX: usize = 16;
+
+/// Asks all daemons. With `logs`, they also send their logs and metrics.
+///
+/// # Errors
+///
+/// Fails if the caller lacks permission or the volume does not exist. A broken cluster is not an error.
+pub async fn gather(context: &Context, volume: Option<&str>, logs: bool) -> Result<Evidence> {
+    let mut evidence = Evidence {
+        is_dev: context.dir.is_some(),
+        volume_name: volume.map(String::from),
+        ..Evidence::default()
+    };
+    match context.control() {
+        Ok(control) => ask_cluster(&control.with_timeout(LEADER_TIMEOUT), logs, &mut evidence).await?,
+        Err(error) if error.exit == exit::UNREACHABLE => evidence.leader_error = Some(error),
+        Err(error) => return Err(error),
+    }
+    // This comes last, so that a blockd has had as long as this process to notice the loss of the leader.
+    evidence.local_nodes = ask_local(admin_sockets(context)?).await;
+    evidence.now_ms = now_ms();
+    Ok(evidence)
+}
+
+/// Returns the admin sockets of the cluster's blockds on this host.
+pub fn admin_sockets(context: &Context) -> Result<Vec<PathBuf>> {
+    let Some(cluster) = context.dev_cluster()? else {
+        // A cluster that the command line names need not be the one to which this host belongs.
+        return Ok(Vec::from_iter((!context.names_cluster()).then(|| admin::DEFAULT_SOCKET.into())));
+    };
+    let nodes = cluster.daemons()?.into_iter().filter(|daemon| daemon.role == Role::Blockd);
+    Ok(nodes.map(|node| cluster.admin_socket(node.number)).collect())
+}
+
+async fn ask_local(sockets: Vec<PathBuf>) -> Vec<v1::BlockdStatus> {
+    let ask = |socket: PathBuf| {
+        timeout(DAEMON_TIMEOUT, async move {
+            let mut blockd = BlockdAdminClient::new(admin::connect_socket(&socket).await.ok()?);
+            Some(blockd.status(v1::BlockdStatusRequest {}).await.ok()?.into_inner())
+        })
+    };
+    let responses = JoinSet::from_iter(sockets.into_iter().map(ask)).join_all().await;
+    let mut nodes: Vec<_> = responses.into_iter().flatten().flatten().collect();
+    nodes.sort_by_key(|status| status.node);
+    nodes
+}
+
+async fn ask_cluster(control: &Control, logs: bool, evidence: &mut Evidence) -> Result<()> {
+    evidence.own_certificate = control.tls().map(Tls::credential).and_then(|credential| {
+        let Subject::User(name) = &credential.identity().subject else { return None };
+        Some((name.clone(), credential.certificate().expires_ms()))
+    });
+    let mut survey = Survey { tls: control.tls().cloned(), logs, ..Survey::default() };
+    let (first, ()) = tokio::join!(sample(control), survey.ask_members(control.endpoints()));
+    match first {
+        Ok(sample) => {
+            // Only the leader knows the standbys.
+            let enrolled = sample.status.iter().flat_map(|status| &status.metads);
+            let enrolled = enrolled.map(|metad| (metad.id, metad.address.clone())).collect();
+            evidence.sample = sample;
+            tokio::join!(ask_leader(control, logs, evidence), survey.ask_others(enrolled)).0?;
+        }
+        Err(error @ ControlError::Refused(_)) => return Err(error.into()),
+        Err(error) => evidence.leader_error = Some(error.into()),
+    }
+    (evidence.metads, evidence.silent_metads) = (survey.metads, survey.silent);
+    Ok(())
+}
+
+fn is_unknown_call(error: &ControlError) -> bool {
+    matches!(error, ControlError::Refused(detail) if detail.code == UNKNOWN_CALL)
+}
+
+/// Takes a sample. A leader of an older release has no such call, but provides everything except the measurements.
+async fn sample(control: &Control) -> std::result::Result<ClusterSample, ControlError> {
+    match control.call(v1::SampleRequest {}, Rpc::sample).await {
+        Err(error) if is_unknown_call(&error) => {}
+        result => return result,
+    }
+    let (status, nodes, drives) = tokio::try_join!(
+        control.call(v1::StatusRequest {}, Rpc::status),
+        control.call(v1::ListNodesRequest {}, Rpc::list_nodes),
+        control.call(v1::ListDrivesRequest {}, Rpc::list_drives),
+    )?;
+    let node = |node| v1::NodeSample { node: Some(node), ..Default::default() };
+    let drive = |drive| v1::DriveSample { drive: Some(drive), ..Default::default() };
+    Ok(ClusterSample {
+        status: Some(status),
+        nodes: nodes.nodes.into_iter().map(node).collect(),
+        drives: drives.drives.into_iter().map(drive).collect(),
+        ..ClusterSample::default()
+    })
+}
+
+async fn show_volume(control: &Control, name: &str) -> std::result::Result<v1::Volume, ControlError> {
+    let request = v1::ShowVolumeRequest { name: name.into(), first_chunk: 0, chunk_limit: 0 };
+    Ok(control.call(request, Rpc::show_volume).await?.volume.unwrap_or_default())
+}
+
+async fn ask_leader(control: &Control, logs: bool, evidence: &mut Evidence) -> Result<()> {
+    let name = evidence.volume_name.clone();
+    if let Some(name) = &name {
+        evidence.volume = Some(show_volume(control, name).await?);
+    }
+    let request =
+        v1::ExamineRequest { links: true, drives: true, volume: name.clone().unwrap_or_default(), logs };
+    let patient = control.with_timeout(EXAMINE_TIMEOUT).with_attempt_timeout(EXAMINE_TIMEOUT);
+    let (examination, versions, users, tokens) = tokio::join!(
+        patient.call(request, Rpc::examine),
+        control.call(v1::ListVersionsRequest {}, Rpc::list_versions),
+        control.call(v1::ListUsersRequest {}, Rpc::list_users),
+        control.call(v1::ListApiTokensRequest {}, Rpc::list_api_tokens),
+    );
+    let gaps = &mut evidence.gaps;
+    evidence.examinations =
+        or_gap(examination, "The links and drives were not tested", gaps).map(|all| all.nodes);
+    evidence.versions = or_gap(versions, "The versions were not compared", gaps);
+    evidence.users =
+        or_gap(users, "The users' certificates were not checked", gaps).unwrap_or_default().users;
+    evidence.tokens = or_gap(tokens, "The API tokens were not checked", gaps).unwrap_or_default().tokens;
+
+    // The state must be no older than the tests. Otherwise a node that has just died would look like a broken link.
+    if let Some(sample) = or_gap(sample(control).await, "The state was not read again after the tests", gaps)
+    {
+        evidence.sample = sample;
+    }
+    let Some(name) = name else { return Ok(()) };
+    let Ok(volume) = show_volume(control, &name).await else { return Ok(()) };
+    let mut parent = volume.parent.clone();
+    evidence.volume = Some(volume);
+    while let Some((name, _)) = parent.split_once('@')
+        && evidence.parents.len() < PARENTS_MAX
+        && let Ok(volume) = show_volume(control, name).await
+    {
+        parent.clone_from(&volume.parent);
+        evidence.parents.push(volume);
+    }
+    Ok(())
+}
+
+/// Returns the response, or else records the `consequence` of its absence.
+fn or_gap<T>(
+    result: std::result::Result<T, ControlError>,
+    consequence: &str,
+    gaps: &mut Vec<String>,
+) -> Option<T> {
+    let record = |error| {
+        let is_old = is_unknown_call(&error);
+        let reason =
+            if is_old { "the leader runs an older release".into() } else { CliError::from(error).message };
+        gaps.push(format!("{consequence}: {reason}"));
+    };
+    result.map_err(record).ok()
+}
+
+/// Asks each metad about itself, which needs no leader.
+#[derive(Default)]
+struct Survey {
+    tls: Option<Tls>,
+    logs: bool,
+    /// A local socket that works. Without a certificate, the other metads can be reached only through one.
+    relay: Option<String>,
+    metads: BTreeMap<u64, Metad>,
+    silent: BTreeMap<String, String>,
+}
+
+impl Survey {
+    /// Asks the metads at `endpoints`, and then the members that they name.
+    async fn ask_members(&mut self, endpoints: Vec<String>) {
+        self.ask(endpoints, None).await;
+        let members = self.metads.values().flat_map(|metad| &metad.info.members);
+        self.ask_others(members.map(|member| (member.id, member.address.clone())).collect()).await;
+    }
+
+    /// Asks those of the metads with these ids and addresses that have not been asked yet.
+    async fn ask_others(&mut self, mut all: BTreeMap<u64, String>) {
+        all.retain(|id, address| !self.metads.contains_key(id) && !self.silent.contains_key(address));
+        self.ask(all.into_values().collect(), self.relay.clone()).await;
+    }
+
+    async fn ask(&mut self, addresses: Vec<String>, relay: Option<String>) {
+        let mut calls = JoinSet::new();
+        for address in addresses {
+            let (tls, relay, logs) = (self.tls.clone(), relay.clone(), self.logs);
+            calls.spawn(async move { (ask_metad(&address, relay, tls, logs).await, address) });
+        }
+        for (response, address) in calls.join_all().await {
+            match response {
+                Ok(metad) if metad.info.id == 0 => {
+                    drop(self.silent.insert(address, "belongs to no cluster".into()))
+                }
+                Ok(metad) => {
+                    self.metads.insert(metad.info.id, metad);
+                    if self.tls.is_none() {
+                        self.relay.get_or_insert(address);
+                    }
+                }
+                Err(reason) => drop(self.silent.insert(address, reason)),
+            }
+        }
+    }
+}
+
+async fn ask_metad(
+    address: &str,
+    relay: Option<String>,
+    tls: Option<Tls>,
+    with_log: bool,
+) -> std::result::Result<Metad, String> {
+    let mut rpc =
+        connect(relay.as_deref().unwrap_or(address), tls.as_ref()).map_err(|error| error.to_string())?;
+    let request = v1::MetadRequest { relay_to: relay.map(|_| address.into()).unwrap_or_default(), with_log };
+    let sent_ms = now_ms();
+    let response = timeout(DAEMON_TIMEOUT, rpc.metad(request)).await.map_err(|_| "no response")?;
+    let info = response.map_err(|status| root_cause(&status))?.into_inner();
+    let round_trip_ms = now_ms().saturating_sub(sent_ms);
+    let offset_ms = info.wall_ms.wrapping_sub(sent_ms + round_trip_ms / 2).cast_signed();
+    Ok(Metad { clock_offset_ms: (info.wall_ms != 0).then_some(offset_ms), round_trip_ms, info })
+}

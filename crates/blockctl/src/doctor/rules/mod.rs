@@ -1,0 +1,46 @@
+//! Turns the evidence into findings. The rules do no I/O and read no clock.
+//!
+//! [`health`] first converts the leader's health checks. Each other module then summarizes its areas, adds causes and
+//! remedies to those findings, and adds the findings that the leader cannot know.
+
+mod certificates;
+mod clocks;
+mod drives;
+mod health;
+mod links;
+mod nodes;
+mod quorum;
+#[cfg(test)]
+mod tests;
+mod volume;
+
+use super::evidence::Evidence;
+use super::report::Report;
+
+/// Applies all rules. The findings of the result are sorted.
+pub fn diagnose(evidence: &Evidence) -> Report {
+    let mut report = Report { gaps: evidence.gaps.clone(), ..Report::default() };
+    let rules = [
+        health::check,
+        quorum::check,
+        nodes::check,
+        clocks::check,
+        certificates::check,
+        links::check,
+        drives::check,
+        volume::check,
+    ];
+    rules.iter().for_each(|rule| rule(evidence, &mut report));
+    report.sort();
+    report
+}
+
+/// Returns the host of a `host:port` address, without the brackets of an IPv6 address.
+fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
+}
+
+/// Returns whether the reason for a failed connection shows that the host is up but nothing listens on the port.
+fn is_refused(reason: &str) -> bool {
+    reason.to_lowercase().contains("connection refused")
+}
