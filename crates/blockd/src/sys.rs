@@ -85,7 +85,7 @@ unsafe fn socket_option<T>(
     if r == 0 { Ok(value) } else { Err(io::Error::last_os_error()) }
 }
 
-/// What the kernel knows about a TCP connection.
+/// The kernel's measurements of a TCP connection.
 pub struct TcpInfo {
     /// The payload of a full outgoing packet, in bytes.
     pub segment_size: u32,

@@ -268,6 +268,45 @@ mod tests {
         }
     }
 
+    fn snapshot() -> ClusterSnapshot {
+        let node = |id| proto::control::NodeSummary {
+            node: NodeId(id),
+            name: format!("host{id}"),
+            address: String::new(),
+            up: true,
+        };
+        let health = DeviceHealth {
+            passed: Some(true),
+            wear_ratio: Some(0.25),
+            media_errors: Some(3),
+            temperature_celsius: Some(40.0),
+            ..DeviceHealth::default()
+        };
+        let heartbeat = proto::control::DriveStatus {
+            drive: DriveId(7),
+            failed: false,
+            serving: true,
+            capacity: 10,
+            used: 5,
+            grown_by: 0,
+            free_replica_slots: 1,
+            path: "/dev/c".into(),
+            in_doubt: Vec::new(),
+            uncompared: Vec::new(),
+            bad_blocks: Vec::new(),
+            scrub_percent: 50,
+            largest: Vec::new(),
+        };
+        ClusterSnapshot {
+            sessions: vec![waiting()],
+            drives: vec![heartbeat],
+            nodes: [1, 2, 3].map(node).into(),
+            reaches: vec![NodeId(2)],
+            health: [(DriveId(7), health)].into(),
+            ..Default::default()
+        }
+    }
+
     /// Renders a page on which every metric has at least one time series.
     fn full_page() -> String {
         let mut status = Status {
@@ -297,42 +336,7 @@ mod tests {
         status.volumes.push(series);
         let round_trip = Some(Duration::from_micros(250));
         status.peers.insert(NodeId(2), PeerTraffic { sent: 8, received: 9, round_trip });
-        let node = |id| proto::control::NodeSummary {
-            node: NodeId(id),
-            name: format!("host{id}"),
-            address: String::new(),
-            up: true,
-        };
-        let health = DeviceHealth {
-            passed: Some(true),
-            wear_ratio: Some(0.25),
-            media_errors: Some(3),
-            temperature_celsius: Some(40.0),
-            ..DeviceHealth::default()
-        };
-        let heartbeat = proto::control::DriveStatus {
-            drive: DriveId(7),
-            failed: false,
-            serving: true,
-            capacity: 10,
-            used: 5,
-            grown_by: 0,
-            free_replica_slots: 1,
-            path: "/dev/c".into(),
-            in_doubt: Vec::new(),
-            uncompared: Vec::new(),
-            bad_blocks: Vec::new(),
-            scrub_percent: 50,
-            largest: Vec::new(),
-        };
-        let snapshot = ClusterSnapshot {
-            sessions: vec![waiting()],
-            drives: vec![heartbeat],
-            nodes: [1, 2, 3].map(node).into(),
-            reaches: vec![NodeId(2)],
-            health: [(DriveId(7), health)].into(),
-            ..Default::default()
-        };
+        let snapshot = snapshot();
         render(
             NodeId(1),
             5000,

@@ -1,5 +1,4 @@
-//! What the node reveals about itself: its metrics page, its reports to the metad leader, and the examinations that
-//! `blockctl doctor` orders.
+//! The node's metrics page, its reports to the metad leader, and the examinations that `blockctl doctor` orders.
 //!
 //! The shard only counts. Everything here works on copies of its counters. The calls to metad run on the control
 //! thread. Work that takes CPU time, and everything that an anonymous client can cause, runs on a thread of its own so

@@ -1,8 +1,8 @@
 //! Tests the network path to the data port of another node.
 //!
-//! A probe is a connection like a link, except that it negotiates [`PROTOCOL`] with ALPN (RFC 7301). The client sends
-//! messages, each with its length as four big-endian bytes, and the server returns each one. The handshake thread is
-//! the server, so a probe never reaches the shard. A release that lacks probes negotiates no protocol.
+//! A probe is a connection like a link, except that it negotiates `blockd-probe/1` with ALPN (RFC 7301). The client
+//! sends messages, each with its length as four big-endian bytes, and the server returns each one. The handshake thread
+//! is the server, so a probe never reaches the shard. A release that lacks probes negotiates no protocol.
 
 use super::tls::{Session, Transport};
 use crate::sys;
@@ -107,7 +107,7 @@ struct Attempt<'a> {
     address: SocketAddr,
     /// The limit on the segment size, for small packets.
     segment: Option<u16>,
-    /// What the client is doing, for error messages.
+    /// The current step, for error messages.
     stage: &'static str,
 }
 
