@@ -1,8 +1,9 @@
-//! `cargo xtask bench idle`: the CPU usage of seven nodes and three metads with ten idle guests.
+//! `cargo xtask bench idle`: the CPU usage of seven nodes and three metads with ten idle guests, and that of one
+//! host with a hundred.
 
 use super::cpu::CpuTimes;
-use anyhow::{Result, ensure};
-use e2e::{Cluster, Host};
+use anyhow::{Context, Result, ensure};
+use e2e::{Cluster, Host, Json};
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::thread::sleep;
@@ -12,8 +13,17 @@ const WARM_UP: Duration = Duration::from_secs(5);
 const WINDOW: Duration = Duration::from_secs(20);
 /// The limit for all daemons together, in percent of one core.
 const TARGET_PERCENT: f64 = 3.0;
+/// The limit for one blockd with [`HOST_VOLUMES`] attached volumes and the busiest metad, in percent of one core.
+const HOST_TARGET_PERCENT: f64 = 1.0;
+const HOST_VOLUMES: usize = 100;
 
 pub fn run() -> Result<()> {
+    let (cluster, host) = (whole_cluster()?, one_host()?);
+    ensure!(cluster < TARGET_PERCENT && host < HOST_TARGET_PERCENT, "a target was missed");
+    Ok(())
+}
+
+fn whole_cluster() -> Result<f64> {
     let cluster = Host::dist()?.cluster(7).drive_size("1GiB").start()?;
     let mut guests = Vec::new();
     for (number, node) in (0..10).zip(cluster.nodes().iter().cycle()) {
@@ -31,8 +41,37 @@ pub fn run() -> Result<()> {
 
     let percent = used.div_duration_f64(WINDOW) * 100.0;
     println!("The idle cluster uses {percent:.2} % of one core (target: less than {TARGET_PERCENT} %).");
-    ensure!(percent < TARGET_PERCENT, "the target was missed");
-    Ok(())
+    Ok(percent)
+}
+
+fn one_host() -> Result<f64> {
+    let cluster = Host::dist()?.cluster(3).drive_size("4GiB").start()?;
+    let mut guests = Vec::new();
+    for volume in (0..HOST_VOLUMES).map(|number| format!("idle{number}")) {
+        cluster.create_volume(&volume, "16MiB")?;
+        guests.push(attach(&cluster, "n1", &volume)?);
+    }
+    let status = cluster.json("dev status")?;
+    let node = status.list("processes")?.iter().find(|process| process["name"] == "n1");
+    let node = u32::try_from(node.context("dev status does not list n1")?.uint("pid")?)?;
+    let pids = [vec![node], cluster.pids(Some("metad"))?].concat();
+    let times = || pids.iter().map(|pid| CpuTimes::now(&[*pid], &[])).collect::<Result<Vec<_>>>();
+    sleep(WARM_UP);
+    let before = times()?;
+    sleep(WINDOW);
+    let percent = |(after, before): (CpuTimes, CpuTimes)| {
+        Duration::from_micros(after.since(before).measured).div_duration_f64(WINDOW) * 100.0
+    };
+    let used: Vec<f64> = times()?.into_iter().zip(before).map(percent).collect();
+    drop(guests);
+    cluster.destroy()?;
+
+    let (blockd, metad) = (used[0], used[1..].iter().copied().fold(0.0, f64::max));
+    println!(
+        "With {HOST_VOLUMES} attached volumes, blockd uses {blockd:.2} % of one core and the busiest metad \
+         {metad:.2} % (target: less than {HOST_TARGET_PERCENT} % together)."
+    );
+    Ok(blockd + metad)
 }
 
 /// Opens a volume with a minimal NBD handshake. The volume stays attached until the socket is dropped.

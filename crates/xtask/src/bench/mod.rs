@@ -62,7 +62,7 @@ pub enum Benchmark {
         #[arg(long, default_value_t = 10)]
         gib: u64,
     },
-    /// CPU usage of an idle cluster with ten attached volumes
+    /// CPU usage of an idle cluster with ten attached volumes, and of one host with a hundred
     Idle,
     /// Run time of 1,000, 3,000 and 10,000 simulator seeds (30 minutes)
     Simulator,
