@@ -115,7 +115,10 @@ impl From<clap::Error> for CliError {
 impl From<api::v1::ErrorDetail> for CliError {
     fn from(detail: api::v1::ErrorDetail) -> CliError {
         let exit = u8::try_from(detail.exit_code).ok().filter(|exit| *exit != 0).unwrap_or(exit::FAILURE);
-        CliError::new(detail.code, exit, detail.message).cause(detail.cause).fix(detail.fix)
+        // An older metad responds to an unknown call without a message.
+        let message =
+            if detail.message.is_empty() { "metad does not support the request" } else { &detail.message };
+        CliError::new(detail.code, exit, message).cause(detail.cause).fix(detail.fix)
     }
 }
 
