@@ -56,7 +56,7 @@ mod tests {
     use std::path::Path;
 
     /// Numbers in the range of error codes that the sources use for other purposes, such as byte offsets.
-    const NOT_ERROR_CODES: [&str; 3] = ["1024", "1080", "1536"];
+    const NOT_ERROR_CODES: [&str; 4] = ["1024", "1080", "1500", "1536"];
 
     /// Returns the Rust code under `path`, without comments and tests.
     fn source_code(path: &Path) -> String {
