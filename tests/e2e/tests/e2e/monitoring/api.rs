@@ -1,0 +1,238 @@
+//! The HTTP API.
+
+use super::http::{Https, Reply};
+use crate::MIB;
+use anyhow::{Context, Result, bail, ensure};
+use e2e::{Cluster, Host, Json, eventually};
+use serde_json::{Value, json};
+use std::io::{BufRead, BufReader};
+
+#[test]
+fn the_http_api_authenticates_acts_streams_and_outlasts_the_quorum() -> Result<()> {
+    let cluster = Host::shared()?.cluster(4).set("trash=1h").start()?;
+    let admin = Https::new(&cluster)?;
+    let with_new_token = |args: &str| -> Result<Https> {
+        Ok(admin.with_token(Some(cluster.json(&format!("token create {args}"))?.string("token")?)))
+    };
+    let (ann, reader) = (with_new_token("ann --role admin")?, with_new_token("reader --role read-only")?);
+    // The server will first see this token without a quorum.
+    let unused = with_new_token("unused --role read-only")?;
+    eventually(60, || admin.get("/healthz")?.expect(200))?;
+
+    check_refusals(&admin, &reader)?;
+    check_sessions(&admin)?;
+    let mut stream = Stream::open(&reader, &[])?;
+    let start = stream.next("overview")?.uint("cluster/last_event")?;
+    check_volume_actions(&cluster, &ann)?;
+    check_drains(&ann)?;
+
+    let first = stream.next("event")?;
+    ensure!(first.uint("number")? == start + 1, "{first}");
+    while !stream.next("event")?["caller"].as_str().is_some_and(|caller| caller.starts_with("token/ann@")) {}
+    let resumed = Stream::open(&reader, &[("last-event-id", &start.to_string())])?.next("event")?;
+    ensure!(resumed == first, "{resumed} differs from {first}");
+
+    let cookie = log_in(&reader)?;
+    cluster.ctl("token revoke reader --yes")?;
+    refused(reader.get("/api/v1/overview")?, 401, "E2610")?;
+    refused(
+        admin.with_token(None).send("GET", "/api/v1/overview", &[("cookie", &cookie)], None)?,
+        401,
+        "E2610",
+    )?;
+    stream.wait_for_end()?;
+
+    check_outage(&cluster, &admin, &unused)?;
+    refused(reader.get("/api/v1/overview")?, 401, "E2610")?;
+    cluster.destroy()
+}
+
+/// An open stream of server-sent events.
+struct Stream(std::io::Lines<BufReader<ureq::BodyReader<'static>>>);
+
+impl Stream {
+    fn open(client: &Https, headers: &[(&str, &str)]) -> Result<Stream> {
+        let response = client.open("GET", "/api/v1/stream", headers, None)?;
+        ensure!(response.status() == 200, "{response:?}");
+        Ok(Stream(BufReader::new(response.into_body().into_reader()).lines()))
+    }
+
+    /// Returns the data of the next message of this kind.
+    fn next(&mut self, kind: &str) -> Result<Value> {
+        let mut is_wanted = false;
+        for line in &mut self.0 {
+            match line?.split_once(": ") {
+                Some(("event", name)) => is_wanted = name == kind,
+                Some(("data", data)) if is_wanted => return Ok(serde_json::from_str(data)?),
+                _ => {}
+            }
+        }
+        bail!("the stream ended without a message of the kind {kind}")
+    }
+
+    fn wait_for_end(mut self) -> Result<()> {
+        self.0.try_for_each(|line| line.map(drop)).context("the stream did not end")
+    }
+}
+
+fn refused(reply: Reply, status: u16, code: &str) -> Result<()> {
+    let error = reply.expect(status)?.json()?;
+    ensure!(error["code"] == code && !error.string("remedy")?.is_empty(), "expected {code}: {error}");
+    Ok(())
+}
+
+fn read(client: &Https, path: &str) -> Result<Value> {
+    client.get(&format!("/api/v1{path}"))?.expect(200)?.json()
+}
+
+fn post(client: &Https, path: &str, body: Value) -> Result<Reply> {
+    client.send("POST", &format!("/api/v1{path}"), &[], Some(&body))
+}
+
+/// Returns the `Cookie` header of a new session.
+fn log_in(client: &Https) -> Result<String> {
+    let reply = client.send("POST", "/api/v1/session", &[], None)?.expect(200)?;
+    let (cookie, attributes) = reply.header("set-cookie")?.split_once(';').context("no attributes")?;
+    ensure!(
+        cookie.starts_with("__Host-") && attributes.contains("Secure; HttpOnly; SameSite=Strict"),
+        "{reply:?}"
+    );
+    Ok(cookie.to_owned())
+}
+
+fn check_refusals(admin: &Https, reader: &Https) -> Result<()> {
+    let anonymous = admin.with_token(None);
+    let page = anonymous.get("/")?.expect(200)?;
+    ensure!(page.header("content-security-policy")?.contains("frame-ancestors 'none'"));
+    ensure!(anonymous.get("/ca.pem")?.expect(200)?.body.starts_with("-----BEGIN CERTIFICATE-----"));
+    ensure!(read(&anonymous, "/session")? == json!({"name": null, "role": null, "may_change": false}));
+    refused(anonymous.get("/metrics")?, 401, "E2610")?;
+    refused(admin.with_token(Some(&pki::generate_api_token())).get("/api/v1/volumes")?, 401, "E2610")?;
+    refused(post(reader, "/volumes", json!({"name": "v", "size_bytes": MIB}))?, 403, "E2611")?;
+    ensure!(reader.get("/api/v1/volumes")?.expect(200)?.header("cache-control")? == "no-store");
+
+    refused(admin.get("/api/v1/nothing")?, 404, "E2614")?;
+    refused(admin.get("/api/v1/jobs/j1/cancel")?, 405, "E2614")?;
+    refused(admin.get("/api/v1/volumes?sort=colour")?, 400, "E2613")?;
+    refused(post(admin, "/volumes", json!({"name": "v", "size": "1GiB"}))?, 400, "E2613")?;
+    refused(post(admin, "/volumes", json!({"name": "v".repeat(33_000), "size_bytes": MIB}))?, 413, "E2613")?;
+    refused(post(admin, "/volumes", json!({"name": "<b>", "size_bytes": MIB}))?, 400, "E1006")?;
+    refused(post(admin, "/jobs/j999/cancel", json!({}))?, 404, "E1007")
+}
+
+fn check_sessions(admin: &Https) -> Result<()> {
+    let (browser, cookie) = (admin.with_token(None), log_in(admin)?);
+    let send = |method, path, header| browser.send(method, path, &[("cookie", &cookie), header], None);
+    let (own, undrain) = (("origin", &*admin.url), "/api/v1/nodes/n9/undrain");
+    let foreign = [
+        ("origin", "https://127.0.0.1:8006"),
+        ("origin", "null"),
+        ("sec-fetch-site", "same-site"),
+        ("accept", "*/*"),
+    ];
+    for header in foreign {
+        refused(send("POST", undrain, header)?, 403, "E2612")?;
+    }
+    refused(send("POST", undrain, own)?, 404, "E1007")?;
+    refused(send("POST", "/api/v1/session", own)?, 400, "E2613")?;
+
+    let mut stream = Stream::open(&browser, &[("cookie", &cookie)])?;
+    stream.next("overview")?;
+    send("DELETE", "/api/v1/session", own)?.expect(204)?;
+    refused(send("GET", "/api/v1/overview", own)?, 401, "E2610")?;
+    stream.wait_for_end()
+}
+
+fn check_volume_actions(cluster: &Cluster, api: &Https) -> Result<()> {
+    let delete = |path: &str| api.send("DELETE", &format!("/api/v1/volumes/{path}"), &[], None);
+    let names = |query: &str| read(api, &format!("/volumes{query}"))?.strings("volumes", "name");
+    ensure!(names("")?.is_empty());
+    post(api, "/volumes", json!({"name": "web", "size_bytes": 32 * MIB}))?.expect(201)?;
+    ensure!(names("")? == ["web"], "the shared list hides the caller's own change");
+    refused(post(api, "/volumes", json!({"name": "web", "size_bytes": MIB}))?, 409, "E1008")?;
+    cluster.wait("web", "healthy")?;
+    post(api, "/volumes/web/grow", json!({"size_bytes": 64 * MIB}))?.expect(204)?;
+    cluster.wait("web", "healthy")?;
+    ensure!(
+        post(api, "/volumes/web/grow", json!({"size_bytes": 32 * MIB}))?.status / 100 == 4,
+        "a volume has shrunk"
+    );
+    let (volume, shown) = (read(api, "/volumes/web")?, cluster.show("web")?);
+    ensure!(volume.uint("size_bytes")? == 64 * MIB, "{volume}");
+    ensure!(volume.strings("placement", "drive")? == shown.strings("placement", "drive")?, "{volume}");
+
+    for name in ["monday", "spare"] {
+        post(api, "/volumes/web/snapshots", json!({"name": name, "labels": {"note": "x"}}))?.expect(201)?;
+    }
+    delete("web/snapshots/spare")?.expect(204)?;
+    ensure!(read(api, "/volumes/web/snapshots")?.strings("snapshots", "name")? == ["web@monday"]);
+    post(api, "/volumes/web/clone", json!({"name": "copy", "snapshot": "monday"}))?.expect(201)?;
+    cluster.wait("copy", "healthy")?;
+    post(api, "/volumes/copy/snapshots", json!({"name": "first"}))?.expect(201)?;
+    let tree = read(api, "/volumes/web/tree")?;
+    ensure!(
+        tree.string("volumes/web/0/clones/0")? == "copy"
+            && tree.string("volumes/copy/0/name")? == "copy@first"
+    );
+    eventually(60, || post(api, "/volumes/copy/rollback", json!({"snapshot": "first"}))?.expect(204))?;
+    ensure!(cluster.snapshots("copy")?.len() == 2, "the rollback took no snapshot of the previous state");
+
+    eventually(60, || delete("copy?with_snapshots=true")?.expect(200))?.json()?.uint("retained_until_ms")?;
+    let id = read(api, "/trash")?.string("volumes/0/id")?.to_owned();
+    post(api, &format!("/trash/{id}/restore"), json!({"name": "again"}))?.expect(201)?;
+    ensure!(names("")? == ["again", "web"] && names("?search=WE")? == ["web"]);
+
+    eventually(60, || {
+        let first = read(api, "/history/io?volume=web")?.uint("time_ms/0")?;
+        ensure!(first + 2000 > volume.uint("created_ms")?, "the history starts before the volume");
+        read(api, "/history/capacity?range=year")?.uint("time_ms/0").map(drop)
+    })
+}
+
+fn check_drains(api: &Https) -> Result<()> {
+    let drive = read(api, "/drives")?.string("drives/0/id")?.to_owned();
+    let node = read(api, "/nodes")?.string("nodes/0/name")?.to_owned();
+    for (list, id) in [("drives", drive), ("nodes", node)] {
+        let wait_for = |prefix: &str| {
+            eventually(60, || {
+                let listed = read(api, &format!("/{list}"))?;
+                ensure!(listed.string(&format!("{list}/0/state"))?.starts_with(prefix), "{listed}");
+                Ok(())
+            })
+        };
+        let started = post(api, &format!("/{list}/{id}/drain"), json!({}))?.expect(200)?.json()?;
+        wait_for("drain")?;
+        ensure!(read(api, "/jobs")?.list("jobs")?.iter().any(|job| job["job"] == started["job"]["job"]));
+        post(api, &format!("/{list}/{id}/undrain"), json!({}))?.expect(200)?;
+        wait_for("up")?;
+    }
+    Ok(())
+}
+
+fn check_outage(cluster: &Cluster, admin: &Https, unused: &Https) -> Result<()> {
+    let targets = eventually(60, || {
+        let targets = admin.get("/prometheus/targets")?.expect(200)?.json()?;
+        ensure!(targets.as_array().is_some_and(|all| all.len() == 7), "{targets}");
+        ensure!(admin.get("/metrics")?.expect(200)?.body.contains("\nblockd_cluster_health "));
+        Ok(targets)
+    })?;
+    let own = read(admin, "/overview")?.string("host")?.to_owned();
+    let others: Vec<_> = ["m1", "m2", "m3"].into_iter().filter(|name| *name != own).collect();
+    let mut stream = Stream::open(admin, &[])?;
+    cluster.kill(&others.join(" "))?;
+    while stream.next("overview")?["outage"]["code"] != "METAD_NO_QUORUM" {}
+
+    let overview = read(unused, "/overview")?;
+    ensure!(overview["health"] == "HEALTH_ERR" && overview.uint("cluster/nodes")? == 4, "{overview}");
+    log_in(unused)?;
+    read(unused, "/history/io")?;
+    let metrics = unused.get("/metrics")?.expect(200)?.body;
+    ensure!(
+        metrics.contains("\nmetad_raft_term ") && !metrics.contains("blockd_cluster_health"),
+        "{metrics}"
+    );
+    ensure!(unused.get("/prometheus/targets")?.json()? == targets);
+    admin.get("/healthz")?.expect(503)?;
+    refused(admin.get("/api/v1/volumes")?, 503, "E1900")?;
+    refused(post(admin, "/volumes", json!({"name": "late", "size_bytes": MIB}))?, 503, "E1900")
+}

@@ -1,0 +1,207 @@
+//! The dashboard in a real browser.
+//!
+//! If `BLOCKD_SCREENSHOTS` names a directory, the test writes a picture of every page there: empty and busy, wide and
+//! narrow, light and dark.
+
+use super::http::Https;
+use super::webdriver::{Browser, ENTER};
+use anyhow::{Context, Result, ensure};
+use e2e::{Cluster, Host, Json, Run, eventually, prerequisites};
+use serde_json::json;
+use std::path::Path;
+
+const MARKUP: &str = "<img src=x onerror=window.injected=1><b>bold</b>";
+const SECTIONS: [&str; 6] = ["overview", "volumes", "nodes", "jobs", "events", "trash"];
+const PASSWORD: &str = "//input[@type='password']";
+
+#[test]
+#[ignore = "needs Chromium; run `cargo xtask monitoring`"]
+fn a_browser_manages_volumes_and_follows_failures() -> Result<()> {
+    prerequisites::require(&["chromium", "chromedriver"])?;
+    let cluster = Host::exclusive()?.cluster(4).set("trash=1h").start()?;
+    let (api, browser) = (Https::new(&cluster)?, Browser::start(&cluster)?);
+    browser.set_screen(1440, 900, "light")?;
+    browser.open(&api.url)?;
+    browser.wait_for(PASSWORD)?;
+    screenshot(&browser, "login")?;
+    browser.fill(PASSWORD, &format!("{}{ENTER}", api.token.as_deref().context("no token")?))?;
+    browser.wait_for("//h2[.='The cluster is healthy']")?;
+    browser.evaluate("window.neverReloaded = true")?;
+    tour(&browser, "empty", &SECTIONS)?;
+
+    manage_a_volume(&cluster, &browser)?;
+    follow_a_failure(&cluster, &browser)?;
+    let state = browser.evaluate("[window.neverReloaded, window.injected ?? null, document.cookie]")?;
+    ensure!(state == json!([true, null, ""]), "{state}");
+    use_a_read_only_link(&cluster, &api, &browser)?;
+    let errors = browser.console_errors()?;
+    ensure!(errors.is_empty(), "the console shows {errors:#?}");
+
+    // The browser logs each failed request from here on.
+    attack_from_another_port(&cluster, &api, &browser)?;
+    lose_the_metads(&cluster, &api, &browser)?;
+    drop(browser);
+    cluster.destroy()
+}
+
+fn screenshot(browser: &Browser, name: &str) -> Result<()> {
+    let Some(dir) = std::env::var_os("BLOCKD_SCREENSHOTS") else { return Ok(()) };
+    // A chart follows a new size one frame later.
+    browser.evaluate("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))")?;
+    browser.screenshot(&Path::new(&dir).join(format!("{name}.png")))
+}
+
+/// Opens a page without a reload, and waits for its content.
+fn visit(browser: &Browser, page: &str) -> Result<()> {
+    browser.evaluate(&format!(
+        "location.hash === '#/{page}' || new Promise((done) => {{
+            addEventListener('hashchange', () => done(), {{ once: true }});
+            location.hash = '#/{page}';
+        }})"
+    ))?;
+    browser.wait_for("//main//section")
+}
+
+/// Checks that each page loads, and that it fits a desktop and a phone.
+fn tour(browser: &Browser, label: &str, pages: &[&str]) -> Result<()> {
+    for page in pages {
+        visit(browser, page)?;
+        for (width, height, scheme) in
+            [(390, 844, "light"), (390, 844, "dark"), (1440, 900, "dark"), (1440, 900, "light")]
+        {
+            browser.set_screen(width, height, scheme)?;
+            let needed = browser.evaluate("document.documentElement.scrollWidth")?;
+            ensure!(needed == width, "{page} needs {needed} pixels instead of {width}");
+            screenshot(browser, &format!("{label}-{}-{width}-{scheme}", page.replace('/', "-")))?;
+        }
+    }
+    Ok(())
+}
+
+/// Types `text` into a field of the open dialog, submits it with the keyboard, and waits for the confirmation.
+fn submit(browser: &Browser, field: &str, text: &str, confirmation: &str) -> Result<()> {
+    browser.fill(&format!("//dialog//input[@name='{field}']"), &format!("{text}{ENTER}"))?;
+    browser.wait_for(&format!("//*[@id='toasts'][contains(., '{confirmation}')]"))
+}
+
+fn manage_a_volume(cluster: &Cluster, browser: &Browser) -> Result<()> {
+    let press = |label: &str| browser.click(&format!("//main//header//button[.='{label}']"));
+    let press_in_tree =
+        |label: &str| browser.click(&format!("//li[.//strong='monday']//button[.='{label}']"));
+    browser.click("//nav/a[contains(., 'Volumes')]")?;
+    press("Create volume")?;
+    browser.fill("//dialog//input[@name='size']", "0.125")?;
+    submit(browser, "name", "web", "Created volume web")?;
+    cluster.wait("web", "healthy")?;
+    press("Grow")?;
+    submit(browser, "size", "256", "Resized volume web")?;
+    cluster.wait("web", "healthy")?;
+    ensure!(cluster.show("web")?.uint("size_bytes")? == 256 << 20);
+    press("Snapshot")?;
+    submit(browser, "name", "monday", "Created snapshot web@monday")?;
+    ensure!(cluster.snapshots("web")? == ["web@monday"]);
+    press_in_tree("Roll back")?;
+    submit(browser, "confirm", "web", "Rolled back volume web")?;
+    cluster.wait("web", "healthy")?;
+
+    cluster.command("snapshot create web@labelled --label").arg(format!("note={MARKUP}")).run()?;
+    browser.wait_for(&format!("//span[.='note={MARKUP}']"))?;
+    press_in_tree("Clone")?;
+    submit(browser, "name", "copy", "Created clone copy")?;
+    cluster.wait("copy", "healthy")?;
+    browser.wait_for("//h1[.='copy']")?;
+
+    press("Delete")?;
+    browser.fill("//dialog//input[@name='confirm']", &format!("web{ENTER}"))?;
+    browser.wait_for("//dialog//button[@disabled][.='Delete volume']")?;
+    screenshot(browser, "dialog")?;
+    submit(browser, "confirm", "copy", "Moved volume copy to the trash")?;
+    ensure!(cluster.volumes()? == ["web"]);
+    tour(browser, "busy", &["trash"])?;
+    browser.click("//tr[.//strong='copy']//button[.='Restore']")?;
+    submit(browser, "name", "staging", "Restored volume staging")?;
+    visit(browser, "volumes/web")?;
+    browser.wait_for("//li[.//strong='monday']//li//a[.='staging']")
+}
+
+fn follow_a_failure(cluster: &Cluster, browser: &Browser) -> Result<()> {
+    let guest = cluster.start_load("n1", "web", "web.log", "--span 16MiB")?;
+    visit(browser, "volumes")?;
+    browser.wait_for("//tbody/tr[1][td[1]='web'][td[7] != '–']")?;
+    browser.fill("//input[@type='search']", "stag")?;
+    browser.wait_for("//tbody[count(tr)=1]/tr[td[1]='staging']")?;
+    let victim = cluster.remote_replica("web")?;
+    cluster.kill(&victim)?;
+    browser.wait_for("//nav/a[contains(., 'Nodes')]/span[.='1']")?;
+    let typed = browser.evaluate("document.activeElement.value")?;
+    ensure!(typed == "stag", "a live update has changed the focus or the input: {typed}");
+
+    let drive = format!("drives/{}", cluster.json("drive list")?.string("drives/0/id")?);
+    tour(browser, "busy", &["volumes/web", "volumes", "nodes", "nodes/n1", &drive, "events", "overview"])?;
+    browser.wait_for(&format!("//li[.//code='NODE_DOWN'][contains(., '{victim}')]"))?;
+    guest.stop()?;
+    cluster.start(&victim)?;
+    browser.wait_for("//h2[.='The cluster is healthy']")?;
+
+    visit(browser, &format!("nodes/{victim}"))?;
+    browser.click("//main//header//button[.='Drain']")?;
+    browser.click("//dialog//button[.='Drain']")?;
+    browser.wait_for("//main//header//button[.='Undrain']")?;
+    tour(browser, "busy", &["jobs"])?;
+    browser.wait_for(&format!("//td[contains(., 'node {victim}')]"))
+}
+
+fn use_a_read_only_link(cluster: &Cluster, api: &Https, browser: &Browser) -> Result<()> {
+    browser.click("//button[@aria-label='Log out']")?;
+    browser.wait_for(PASSWORD)?;
+    let created = cluster.json("token create viewer --role read-only")?;
+    browser.open("about:blank")?;
+    browser.open(&format!("{}/#token={}", api.url, created.string("token")?))?;
+    browser.wait_for("//aside//strong[.='viewer']")?;
+    ensure!(browser.evaluate("location.hash")? == "");
+    visit(browser, "volumes/web")?;
+    let buttons = browser.evaluate("document.querySelectorAll('main button:not([aria-pressed])').length")?;
+    ensure!(buttons == 0, "a read-only token sees {buttons} actions");
+    cluster.ctl("token revoke viewer --yes")?;
+    browser.wait_for("//strong[contains(., 'Your session has ended')]")
+}
+
+/// Another port of the same host is the same site, so the browser attaches the session's cookie to its requests.
+fn attack_from_another_port(cluster: &Cluster, api: &Https, browser: &Browser) -> Result<()> {
+    browser.open(&format!("{}/#token={}", api.url, api.token.as_deref().context("no token")?))?;
+    browser.wait_for("//nav")?;
+    let node = eventually(60, || {
+        let targets = api.get("/prometheus/targets")?.json()?;
+        let node = targets.as_array().into_iter().flatten().find(|target| target["labels"]["node"] == "n1");
+        Ok(node.context("n1 is not a target")?.string("targets/0")?.to_owned())
+    })?;
+    browser.open(&format!("https://{node}/healthz"))?;
+    browser.console_errors()?;
+    let url = &api.url;
+    let read = format!(
+        "fetch('{url}/api/v1/volumes', {{credentials: 'include'}}).then(() => 'read', () => 'blocked')"
+    );
+    ensure!(browser.evaluate(&read)? == "blocked");
+    let form = format!("{{method: 'post', action: '{url}/api/v1/nodes/n1/drain'}}");
+    browser.evaluate(&format!(
+        "document.body.appendChild(Object.assign(document.createElement('form'), {form})).submit()"
+    ))?;
+    browser.wait_for("//body[contains(., 'E2612')]")?;
+    ensure!(cluster.json("node show n1")?["draining"] == false);
+    Ok(())
+}
+
+fn lose_the_metads(cluster: &Cluster, api: &Https, browser: &Browser) -> Result<()> {
+    browser.open(&api.url)?;
+    browser.wait_for("//main//section")?;
+    let own = api.get("/api/v1/overview")?.json()?.string("host")?.to_owned();
+    let others = Vec::from_iter(["m1", "m2", "m3"].into_iter().filter(|name| *name != own)).join(" ");
+    cluster.kill(&others)?;
+    browser.wait_for("//*[@role='alert'][contains(., 'no quorum')]")?;
+    screenshot(browser, "no-quorum")?;
+    cluster.start(&others)?;
+    browser.wait_for("//main[not(.//*[@role='alert'])]//h2[starts-with(., 'The cluster')]")?;
+    cluster.kill(&own)?;
+    browser.wait_for("//*[@role='alert'][contains(., 'connection to metad is lost')]")?;
+    screenshot(browser, "no-connection")
+}
