@@ -9,6 +9,7 @@ mod fuzz;
 mod guests;
 mod hosts;
 mod image;
+mod monitoring;
 mod package;
 mod verify;
 
@@ -61,6 +62,11 @@ enum Task {
     /// apt-get, and builds a Debian 12 image in /var/cache/blockd-hosts. If BLOCKD_BIN_DIR is set, it tests the
     /// programs in that directory instead of building them.
     Guests(guests::Options),
+    /// Test the metrics and alerts with a real Prometheus, and the dashboard with a real browser
+    ///
+    /// As root on Debian, the command installs Prometheus, Chromium and fio with apt-get if they are missing. If
+    /// BLOCKD_BIN_DIR is set, it tests the programs in that directory instead of building them.
+    Monitoring(monitoring::Options),
     /// Record the formats of the current version in tests/fixtures/releases, as part of making a release
     Fixtures,
     /// Measure performance and compare it with the project's targets
@@ -109,6 +115,7 @@ fn run(task: Task) -> Result<()> {
         Task::Image(options) => image::run(&options),
         Task::Hosts(options) => hosts::run(options),
         Task::Guests(options) => guests::run(options),
+        Task::Monitoring(options) => monitoring::run(&options),
         Task::Fixtures => record_fixtures(),
         Task::Bench(benchmark) => benchmark.run(),
         Task::Fuzz(options) => fuzz::run(&options),

@@ -1,1 +1,11 @@
 //! Metrics, alerts, the dashboard, the HTTP API and `blockctl doctor`.
+
+mod api;
+mod browser;
+mod doctor;
+mod http;
+mod node;
+mod prometheus;
+mod rules;
+mod terminal;
+mod webdriver;
