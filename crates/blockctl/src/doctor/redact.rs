@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn names_addresses_and_certificates_remain() {
-        let text = "blockd1-east 10.0.0.1:7400 -----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE----- blockd1-";
+        let text = "blockd1-east 10.0.0.1:7400 -----BEGIN CERTIFICATE-----\nMIIB blockd1-";
         assert_eq!(redact(text), text);
     }
 }

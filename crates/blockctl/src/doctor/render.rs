@@ -1,6 +1,6 @@
 //! Formats a report as text and as JSON.
 
-use super::report::{Area, Finding, Latency, Next, Report, Severity, VolumePath};
+use super::report::{Area, Finding, Latency, Next, Report, Severity, Stage, VolumePath};
 use crate::output::{Output, count, drive_id, table, text_if};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -120,7 +120,7 @@ fn volume_sections(volume: &VolumePath) -> Vec<String> {
     });
     let replicas = table(&["NODE", "DRIVE", "ROUND TRIP", "TEST READ", "REPLICAS"], rows);
     let latency =
-        volume.latency.as_ref().map_or("Latency: no requests in the last minute".into(), latency_text);
+        volume.latency.as_ref().map_or("No requests were measured in the last minute.".into(), latency_text);
     vec![format!("Volume {} is {state} and {attached}.\n{replicas}", volume.name), latency]
 }
 
@@ -149,8 +149,9 @@ fn volume_json(volume: &VolumePath) -> Value {
             "round_trip_seconds": replica.round_trip, "test_read_seconds": replica.test_read,
         })
     }));
+    let stage = |stage: &Stage| json!({"stage": stage.name, "seconds": stage.seconds, "where": stage.place});
     let latency = volume.latency.as_ref().map(|latency| {
-        let stages = latency.stages.iter().map(|s| json!({"stage": s.name, "seconds": s.seconds, "where": s.place}));
+        let stages = latency.stages.iter().map(stage);
         json!({
             "operation": latency.operation, "requests": latency.requests, "total_seconds": latency.total_seconds,
             "stages": Value::from_iter(stages), "dominant": latency.dominant().map(|stage| stage.name),

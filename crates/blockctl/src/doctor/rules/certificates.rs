@@ -80,7 +80,7 @@ fn check_users(evidence: &Evidence, report: &mut Report) {
     };
     let not_renewed = |ms| {
         format!(
-            "it is valid until {}, and users' certificates are not renewed automatically",
+            "it was issued until {}, and users' certificates are not renewed automatically",
             format_date(ms)
         )
     };

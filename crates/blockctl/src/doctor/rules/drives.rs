@@ -60,8 +60,8 @@ fn with_remedy(finding: Finding, drive: &Drive) -> Finding {
     finding
         .about(Rank::Drive, Scope::Drive(drive.id))
         .remedy(format!(
-            "check the kernel log of {node_name}, and the SMART data and other users of {path}; if the device is at \
-             fault, add a replacement and drain this drive"
+            "check the kernel log of {node_name}, and the SMART data and other users of {path}; if the \
+             device is at fault, add a replacement and drain this drive"
         ))
         .next(format!("blockctl drive drain {}", drive_id(drive.id)))
 }

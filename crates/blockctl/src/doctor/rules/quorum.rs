@@ -85,7 +85,7 @@ fn without_leader(evidence: &Evidence, error: &CliError, up: usize, down: &[&Met
         let states = evidence.metads.iter().map(|(id, metad)| format!("metad {id} is {}", metad.info.role));
         return Finding::new(Area::Quorum, "METAD_NO_QUORUM", summary)
             .cause(list(&Vec::from_iter(states)))
-            .remedy("check the network and the firewalls between the metads, and the disks of their state directories")
+            .remedy("check the network and firewalls between the metads, and their state directories")
             .next("journalctl --unit metad --lines 50");
     }
     let summary =

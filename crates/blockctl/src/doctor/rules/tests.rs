@@ -376,5 +376,10 @@ fn the_largest_stage_of_a_slow_volume_is_named() {
     assert_eq!(dominant(|e| e.link(1, 3).round_trip_seconds = Some(0.03)), "network (h1 to h3) takes 30 ms");
     assert_eq!(dominant(|e| e.result_of(2).event_loop_delay_seconds = 0.03), "event loop (h2) takes 30 ms");
     assert_eq!(dominant(|e| e.set_writes(2, 100.0, 0.03)), "drive (0000000000000002 on h2) takes 30 ms");
+    let outlier = |e: &mut Evidence| {
+        e.set_writes(2, 100.0, 0.03);
+        e.result_of(1).event_loop_delay_seconds = 0.5;
+    };
+    assert!(dominant(outlier).starts_with("drive"));
     assert!(dominant(|e| e.set_writes(4, 100.0, 0.03)).starts_with("queueing"));
 }

@@ -145,7 +145,12 @@ fn latency(evidence: &Evidence, volume: &Volume, guest: u32) -> Option<Latency> 
     });
     let slowest = [slowest(EVENT_LOOP, event_loops), slowest(NETWORK, links), slowest(DRIVE, drives)];
     let (mut stages, total_seconds) = (Vec::from_iter(slowest.into_iter().flatten()), totals.mean_seconds());
-    let seconds = (total_seconds - stages.iter().map(|stage| stage.seconds).sum::<f64>()).max(0.0);
+    // The parts cannot exceed the total. The event loop's figure is a single sample, so it gets only what is left.
+    let mut seconds = total_seconds;
+    for stage in stages.iter_mut().rev() {
+        stage.seconds = stage.seconds.min(seconds);
+        seconds -= stage.seconds;
+    }
     stages.push(Stage { name: QUEUEING, seconds, place: "behind other requests".into() });
     Some(Latency { operation, requests: totals.count, total_seconds, stages })
 }
