@@ -10,6 +10,6 @@ mod last_copy;
 mod lost_writes;
 pub mod metadata_loss;
 mod node_failure;
-mod power_loss;
+pub mod power_loss;
 mod random_faults;
 mod salvage;

@@ -4,7 +4,7 @@
 //! when its power is cut. The logs of the guests are outside it.
 
 #[path = "../../../../forgetful/src/client.rs"]
-pub(super) mod forgetful;
+pub mod forgetful;
 
 use crate::TestRng;
 use anyhow::{Context, Result};
@@ -32,7 +32,7 @@ fn flushed_writes_survive_ten_power_losses_of_seven_nodes() -> Result<()> {
 }
 
 /// Returns `None` if this process may not mount FUSE file systems.
-pub(super) fn mount(host: &Host) -> Result<Option<Disk>> {
+pub fn mount(host: &Host) -> Result<Option<Disk>> {
     let dir = tempfile::Builder::new().prefix("forgetful-").tempdir()?.keep();
     Disk::mount(&host.bin_dir().join("forgetful"), dir, SEED)
 }
