@@ -8,8 +8,8 @@ import { segments } from './widgets.js';
 const BINARY_STEPS = Array.from({ length: 60 }, (_, power) => 2 ** power);
 export const RANGE_LABELS = { live: 'Live', hour: 'Hour', day: 'Day', month: 'Month', year: 'Year' };
 
-/** Returns the pixels that a label of the time axis needs. Those of a short period include the seconds. */
-const timeSpace = (plot, axis, min, max) => (max - min < 180e3 ? 68 : 46);
+/** Returns the pixels that a label of the time axis needs. They include the seconds if there is one every 30 seconds. */
+const timeSpace = (plot, axis, min, max, width) => ((width * 30e3) / (max - min) >= 46 ? 68 : 46);
 
 function timeLabels(plot, ticks, axis, space, step) {
   return ticks.map((ms) => {
