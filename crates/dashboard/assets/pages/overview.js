@@ -165,13 +165,11 @@ function withForecast(history, bytesPerDay) {
   };
 }
 
-function forecastText({ days_until_full: days, growth_bytes_per_day: growth }) {
-  if (growth === null) return muted('Needs an hour of history');
-  if (days === null) return 'Not growing';
-  return [
-    days > 3650 ? 'Full in over 10 years' : `Full in ${format.duration(days * 86400)}`,
-    muted(` at ${format.bytes(growth)} a day`),
-  ];
+function forecastFact({ days_until_full: days, growth_bytes_per_day: growth }) {
+  if (growth === null) return ['Forecast', muted('Needs an hour of history')];
+  if (days === null) return ['Forecast', 'Not growing'];
+  const left = days > 3650 ? 'over 10 years' : format.duration(days * 86400);
+  return [`Growing ${format.bytes(growth)} a day`, `Full in ${left}`];
 }
 
 function nodeLossText({ free_after_node_loss_bytes: free }) {
@@ -194,7 +192,7 @@ function capacity(space, chart) {
       ),
       spaceBar(ratio),
       facts(
-        ['Forecast', forecastText(space)],
+        forecastFact(space),
         ['After losing a node', nodeLossText(space)],
         ['Provisioned', format.bytes(space.provisioned_bytes)],
         ['Raw', format.bytes(space.raw_used_bytes), muted(` of ${format.bytes(space.raw_bytes)}`)],

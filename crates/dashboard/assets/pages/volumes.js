@@ -28,6 +28,11 @@ const FILTERS = [
 ];
 /** A request that is older than this marks its volume as stalled. */
 const STALLED_MS = 5000;
+/** After this time without input, a pointer over the table is considered to be resting there. */
+const AIMING_MS = 5000;
+
+let lastInputMs = 0;
+for (const type of ['pointermove', 'keydown']) addEventListener(type, () => (lastInputMs = Date.now()));
 
 const COLUMNS = [
   { title: 'Name', sort: 'name', cell: ({ name }) => volumeLink(name) },
@@ -76,7 +81,11 @@ export function open({ parameters, reload }) {
       return load();
     }
     // Rows must not move while the user is aiming at one.
-    if (target === shown && document.querySelector('tbody:is(:hover, :focus-within)')) {
+    if (
+      target === shown &&
+      Date.now() - lastInputMs < AIMING_MS &&
+      document.querySelector('tbody:is(:hover, :focus-within)')
+    ) {
       const positions = new Map(list.volumes.map(({ id }, index) => [id, index]));
       fresh.volumes.sort((a, b) => (positions.get(a.id) ?? PAGE_SIZE) - (positions.get(b.id) ?? PAGE_SIZE));
     }
