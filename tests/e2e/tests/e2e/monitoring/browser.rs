@@ -125,7 +125,7 @@ fn manage_a_volume(cluster: &Cluster, browser: &Browser) -> Result<()> {
 }
 
 fn follow_a_failure(cluster: &Cluster, browser: &Browser) -> Result<()> {
-    let guest = cluster.start_load("n1", "web", "web.log", "--span 16MiB")?;
+    let guest = cluster.start_load("n1", "web", "web.log", "--span 16MiB --depth 1")?;
     visit(browser, "volumes")?;
     browser.wait_for("//tbody/tr[1][td[1]='web'][td[7] != '–']")?;
     browser.fill("//input[@type='search']", "stag")?;

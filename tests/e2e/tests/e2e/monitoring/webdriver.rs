@@ -4,6 +4,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Json, Process, Run, eventually};
 use serde_json::{Value, json};
 use std::path::Path;
+use std::process::Command;
 
 /// How long to wait for a page to change, in seconds.
 const TIMEOUT_SECS: u64 = 90;
@@ -114,9 +115,9 @@ impl Browser {
     /// Writes the viewport to a PNG file.
     pub fn screenshot(&self, file: &Path) -> Result<()> {
         let image = self.devtools("Page.captureScreenshot", json!({}))?;
-        // The browser does the decoding from Base64.
-        let bytes = self.evaluate(&format!("Array.from(atob({}), (c) => c.charCodeAt(0))", image["data"]))?;
-        Ok(std::fs::write(file, serde_json::from_value::<Vec<u8>>(bytes)?)?)
+        std::fs::write(file, image.string("data")?)?;
+        let decoded = Command::new("base64").arg("--decode").arg(file).outcome()?.success()?;
+        Ok(std::fs::write(file, decoded.stdout)?)
     }
 
     /// Returns the errors and warnings that the console has shown since the previous call.
