@@ -13,6 +13,8 @@ const timeSpace = (plot, axis, min, max, width) => ((width * 30e3) / (max - min)
 
 function timeLabels(plot, ticks, axis, space, step) {
   return ticks.map((ms) => {
+    // A label with seconds would be cut off at the right edge.
+    if (step < 60e3 && plot.valToPos(plot.scales.x.max, 'x') - plot.valToPos(ms, 'x') < 12) return null;
     const clock = format.timestamp(ms).slice(11, step < 60e3 ? 19 : 16);
     const isDate = step >= 86400e3 || clock === '00:00';
     return isDate ? new Date(ms).toLocaleDateString('en', { month: 'short', day: 'numeric' }) : clock;

@@ -95,7 +95,7 @@ export function open({ kind, name, reload }) {
         ['Node', nodeLink(drive.node)],
         ['Path', drive.path],
         ['Space', usage(drive.used_bytes, drive.capacity_bytes)],
-        ['Replicas', format.integer(drive.replicas), muted(` of ${format.count(drive.volumes, 'volume')}`)],
+        ['Replicas', format.integer(drive.replicas), muted(` from ${format.count(drive.volumes, 'volume')}`)],
         ['Bad blocks', format.integer(drive.bad_blocks)],
         drive.scrubbed_percent !== null && ['Scrub', `${drive.scrubbed_percent}% of this pass`],
         drive.model && ['Model', drive.model],

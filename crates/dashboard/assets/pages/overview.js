@@ -173,7 +173,7 @@ function forecastFact({ days_until_full: days, growth_bytes_per_day: growth }) {
 }
 
 function nodeLossText({ free_after_node_loss_bytes: free }) {
-  if (free === null) return muted('No spare node to rebuild on');
+  if (free === null) return muted('No spare node');
   return free < 0 ? h('span.short', `${format.bytes(-free)} too little to rebuild`) : `${format.bytes(free)} free`;
 }
 
