@@ -138,6 +138,7 @@ impl Cli {
             Focus::Clones => " --clones",
             Focus::Restores => " --restores",
             Focus::Full => " --full",
+            Focus::Pools => " --pools",
         };
         format!("{command} --seed {seed}{nodes}{focus}{bug} --steps")
     }
