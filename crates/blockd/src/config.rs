@@ -104,7 +104,7 @@ impl Default for Config {
             // Twice the kernel's own timeout, so that a controller reset can succeed first.
             drive_timeout_secs: 60,
             discard_mib_per_sec: 256,
-            fair_share_window_kib: 256,
+            fair_share_window_kib: 128,
             drive_health_file: "/var/lib/blockd-smart/health.json".into(),
             log: "info".into(),
             log_format: LogFormat::Logfmt,

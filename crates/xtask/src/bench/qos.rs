@@ -110,7 +110,7 @@ fn fair_sharing(cluster: &Cluster, rounds: usize, secs: u64) -> Result<Vec<Verdi
     for is_on in [[true, false], [false, true]].into_iter().cycle().take(rounds).flatten() {
         let samples = &mut samples[usize::from(is_on)];
         for node in cluster.nodes() {
-            cluster.restart_with(&node, "fair_share_window_kib", if is_on { "256" } else { "0" })?;
+            cluster.restart_with(&node, "fair_share_window_kib", if is_on { "128" } else { "0" })?;
         }
         ["big", "small"].iter().try_for_each(|volume| cluster.wait(volume, "healthy"))?;
         wait_for_writeback(cluster)?;
