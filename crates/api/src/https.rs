@@ -28,6 +28,8 @@ const STREAMS_MAX: u32 = 32;
 /// The client of a request. The server adds it to each request's extensions.
 #[derive(Clone, Debug, Default)]
 pub struct Client {
+    /// Its IP address, which is that of the proxy if there is one.
+    pub address: Option<std::net::IpAddr>,
     is_trusted: Arc<AtomicBool>,
 }
 
@@ -55,8 +57,11 @@ pub async fn serve(
             let connection = listener.accept().await;
             let (acceptor, sender) = (TlsAcceptor::from(config()), sender.clone());
             tokio::spawn(async move {
+                let address = connection.tcp().peer_addr().ok().map(|address| address.ip().to_canonical());
                 if let Some(tls) = handshake(acceptor, connection).await {
-                    let _ = sender.send(Ok(Stream { tls, client: Client::default() })).await;
+                    let _ = sender
+                        .send(Ok(Stream { tls, client: Client { address, ..Client::default() } }))
+                        .await;
                 }
             });
         }

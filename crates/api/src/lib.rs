@@ -13,6 +13,7 @@
 //! | `devices.proto` | blockctl and blockd-map to blockd | vhost-user-blk sockets and kernel block devices |
 //! | `node.proto` | blockd to metad | Registration, and `proto::control` messages as opaque bytes |
 //! | `telemetry.proto` | blockd to metad | Measurements and examinations, see [`telemetry`] |
+//! | `audit.proto` | blockctl and daemons to metad | The records of the audit log, see [`audit`](mod@crate::audit) |
 //! | `raft.proto` | metad to metad | openraft's messages as opaque bytes |
 //! | `error.proto` | all | Structured errors, see [`error`] |
 //!
@@ -21,6 +22,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+pub mod audit;
 pub mod dry_run;
 pub mod enroll;
 pub mod error;

@@ -4,13 +4,14 @@ use crate::auth::Caller;
 use crate::error::{Error, Result};
 use crate::prometheus::Targets;
 use crate::sessions::Sessions;
-use api::tokens::{Authenticator, CALLER_HEADER};
+use api::tokens::{ADDRESS_HEADER, Authenticator, CALLER_HEADER};
 use api::v1::{ClusterSample, ListVolumesRequest, VolumeSummary};
 use client::control::{Rpc, RpcResult};
 use monitor::{Monitor, View};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, Semaphore};
+use tonic::metadata::MetadataValue;
 
 /// All clients share one list of the volumes for this long, because the leader builds it at real-time priority.
 const VOLUMES_SHARED_FOR: Duration = Duration::from_millis(1500);
@@ -56,7 +57,7 @@ impl App {
         sample.ok_or_else(|| Error::outage(outage.unwrap_or_default()))
     }
 
-    /// Sends a request to the leader. During an outage, it fails at once.
+    /// Sends a request to the leader with the rights of this metad. During an outage, it fails at once.
     pub async fn call<R: Clone, T>(
         &self,
         request: R,
@@ -68,14 +69,25 @@ impl App {
         Ok(self.monitor.control().call(request, method).await?)
     }
 
-    /// Sends a request that changes the cluster. The event log attributes it to `caller`.
+    /// Sends a request to the leader, which confines it and its response to the rights of `caller`.
+    pub async fn call_as<R: Clone, T>(
+        &self,
+        caller: &Caller,
+        message: R,
+        method: impl AsyncFn(&mut Rpc, Attributed<R>) -> RpcResult<T>,
+    ) -> Result<T> {
+        self.call(Attributed { message, token: caller.token.name.clone(), address: caller.address }, method)
+            .await
+    }
+
+    /// Like [`App::call_as`], for a request that changes the cluster.
     pub async fn change<R: Clone, T>(
         &self,
         caller: &Caller,
         message: R,
         method: impl AsyncFn(&mut Rpc, Attributed<R>) -> RpcResult<T>,
     ) -> Result<T> {
-        let result = self.call(Attributed { message, token: caller.token.name.clone() }, method).await;
+        let result = self.call_as(caller, message, method).await;
         *self.volumes.lock().await = None;
         self.monitor.refresh();
         result
@@ -98,14 +110,17 @@ impl App {
 pub struct Attributed<R> {
     message: R,
     token: String,
+    address: Option<std::net::IpAddr>,
 }
 
 impl<R> tonic::IntoRequest<R> for Attributed<R> {
     fn into_request(self) -> tonic::Request<R> {
         let mut request = tonic::Request::new(self.message);
-        // metad allows only names that are valid in a header.
-        if let Ok(name) = self.token.parse() {
-            request.metadata_mut().insert(CALLER_HEADER, name);
+        // Without the header, the request would have the rights of root. No token has the empty name.
+        let name = self.token.parse().unwrap_or(MetadataValue::from_static(""));
+        request.metadata_mut().insert(CALLER_HEADER, name);
+        if let Some(address) = self.address.and_then(|address| address.to_string().parse().ok()) {
+            request.metadata_mut().insert(ADDRESS_HEADER, address);
         }
         request
     }

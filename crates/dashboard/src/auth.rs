@@ -1,10 +1,10 @@
-//! Identifies the caller of a request, and enforces the permission of its route.
+//! Identifies the caller of a request, and enforces [`roles::table`] for its route.
 
 use crate::app::App;
 use crate::error::{Error, Result};
 use crate::sessions::SessionId;
 use api::tokens::{Rejection, bearer};
-use api::v1::{ApiToken, CheckApiTokenRequest, CheckApiTokenResponse};
+use api::v1::{ApiToken, AuditRecord, CheckApiTokenRequest, CheckApiTokenResponse};
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
@@ -13,6 +13,8 @@ use axum::middleware::Next;
 use axum::response::Response;
 use client::control::Rpc;
 use pki::Fingerprint;
+use roles::Principal;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,22 +22,15 @@ use std::time::{Duration, Instant};
 /// shorter than the timeouts of [`api::tokens::Authenticator`].
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What a route requires of its caller.
+/// The kind of a route. [`roles::table`] says which roles may use it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Permission {
-    /// Nothing. The response must not reveal anything about the cluster's contents.
+    /// It needs no token. The response must not reveal anything about the cluster's contents.
     Public,
-    /// The right to see the cluster.
+    /// It reads.
     Read,
-    /// The right to change the cluster.
+    /// It changes the cluster.
     Change,
-}
-
-impl Permission {
-    /// Returns whether `role` has this permission. A role from a later release has none.
-    pub fn is_granted_to(self, role: &str) -> bool {
-        matches!((self, role), (Permission::Public, _) | (_, "admin") | (Permission::Read, "read-only"))
-    }
 }
 
 /// The proof of identity in a request.
@@ -67,6 +62,8 @@ pub struct Caller {
     /// The digest of the token's secret.
     pub hash: Fingerprint,
     pub credential: Credential,
+    /// The client's IP address. It is set once the route has admitted the caller.
+    pub address: Option<IpAddr>,
 }
 
 /// Returns the host and port that the client has addressed, over HTTP/2 or HTTP/1.1.
@@ -125,7 +122,7 @@ pub async fn authenticate(app: &App, credential: Credential) -> Result<Caller> {
         }
     };
     match app.authenticator.check(hash, look_up(app, hash)).await {
-        Ok(token) => Ok(Caller { token, hash, credential }),
+        Ok(token) => Ok(Caller { token, hash, credential, address: None }),
         Err(Rejection::Invalid) => Err(invalid_token()),
         Err(Rejection::Unverifiable) => {
             Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, 2616, "cannot check the token")
@@ -142,40 +139,63 @@ pub fn trust(request: &Parts) {
     }
 }
 
-/// The middleware in front of every route. It runs before the request's body is read.
+/// The middleware in front of every route. It runs before the request's body is read. `action` is the route's name in
+/// [`roles::table`].
 pub async fn guard(
-    State((app, permission)): State<(Arc<App>, Permission)>,
+    State((app, permission, action)): State<(Arc<App>, Permission, Arc<str>)>,
     request: Request,
     next: Next,
 ) -> Result<Response> {
-    if permission == Permission::Public {
+    if Principal::Anonymous.may(&action) {
         return Ok(next.run(request).await);
     }
     let (mut head, body) = request.into_parts();
+    let address = head.extensions.get::<api::https::Client>().and_then(|client| client.address);
+    let record = |token: Option<&ApiToken>, error: &Error| {
+        if matches!(error.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
+            let metad = app.monitor.local();
+            let caller = token.map(|token| format!("token/{}@{}", token.name, metad.host_name()));
+            let reason = format!("{}: {}", head.uri.path(), error.reason());
+            metad.audit(AuditRecord::new(caller, address, &action, "").denied(&reason));
+        }
+    };
+    let caller = identify(&app, &head).await.inspect_err(|error| record(None, error))?;
+    authorize(&app, &caller, permission, &action)
+        .await
+        .inspect_err(|error| record(Some(&caller.token), error))?;
+    head.extensions.insert(Caller { address, ..caller });
+    Ok(next.run(Request::from_parts(head, body)).await)
+}
+
+async fn identify(app: &App, head: &Parts) -> Result<Caller> {
     let credential =
-        Credential::of(&head).ok_or_else(|| unauthenticated("the request has no well-formed token"))?;
-    if matches!(credential, Credential::Cookie(_)) && !head.method.is_safe() && !is_same_origin(&head) {
+        Credential::of(head).ok_or_else(|| unauthenticated("the request has no well-formed token"))?;
+    if matches!(credential, Credential::Cookie(_)) && !head.method.is_safe() && !is_same_origin(head) {
         return Err(Error::new(StatusCode::FORBIDDEN, 2612, "a request from another origin was refused")
             .cause("only the dashboard's own pages may use its cookie for changes")
             .remedy("send a token in the Authorization header instead"));
     }
-    let caller = authenticate(&app, credential).await?;
-    trust(&head);
+    let caller = authenticate(app, credential).await?;
+    trust(head);
+    Ok(caller)
+}
+
+async fn authorize(app: &App, caller: &Caller, permission: Permission, action: &str) -> Result<()> {
     let ApiToken { name, role, .. } = &caller.token;
-    if !permission.is_granted_to(role) {
+    if !caller.token.may(action) {
+        let role = caller.token.rights().map_or_else(|| role.clone(), |rights| rights.describe());
         return Err(Error::new(
             StatusCode::FORBIDDEN,
             2611,
             format!("token \"{name}\" may not make this request"),
         )
         .cause(format!("its role is {role}"))
-        .remedy("use a token from `blockctl token create NAME --role admin`"));
+        .remedy("use a token with another role; docs/guides/roles.md lists what each may do"));
     }
     if permission == Permission::Change {
         // A metad that was cut off may have missed a revocation, so only the leader can authorize a change.
         let request = CheckApiTokenRequest { hash: caller.hash.0.to_vec() };
         app.call(request, Rpc::check_api_token).await?.token.ok_or_else(invalid_token)?;
     }
-    head.extensions.insert(caller);
-    Ok(next.run(Request::from_parts(head, body)).await)
+    Ok(())
 }

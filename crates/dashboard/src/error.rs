@@ -45,6 +45,11 @@ impl Error {
         Error { cause: cause.into(), ..self }
     }
 
+    /// Returns the cause, for the audit log.
+    pub fn reason(&self) -> &str {
+        &self.cause
+    }
+
     pub fn remedy(self, remedy: impl Into<String>) -> Error {
         Error { remedy: remedy.into(), ..self }
     }

@@ -21,6 +21,13 @@ struct Route {
     handler: MethodRouter<Arc<App>>,
 }
 
+impl Route {
+    /// Returns the route's name in [`roles::table`], which denies a route that it does not list.
+    fn action(&self) -> String {
+        format!("{} {}", self.method.to_uppercase(), self.path)
+    }
+}
+
 macro_rules! routes {
     ($($permission:ident $method:ident $path:literal $($handler:ident)::+;)+) => {
         fn table() -> Vec<Route> {
@@ -80,7 +87,8 @@ routes! {
 /// Returns the routes, each behind the check of its permission.
 pub fn router(app: &Arc<App>) -> Router<Arc<App>> {
     table().into_iter().fold(Router::new(), |router, route| {
-        let guard = from_fn_with_state((app.clone(), route.permission), guard);
+        let guard =
+            from_fn_with_state((app.clone(), route.permission, Arc::<str>::from(route.action())), guard);
         router.route(route.path, route.handler.route_layer(guard))
     })
 }
@@ -97,8 +105,8 @@ fn description() -> Value {
     description["info"] = json!({
         "title": "blockd HTTP API",
         "version": "1",
-        "description": "Times that end in `_ms` are Unix milliseconds. `x-permission` is `public`, `read` (any token) \
-                        or `change` (an admin token).",
+        "description": "Times that end in `_ms` are Unix milliseconds. `x-permission` is `public`, `read` or `change`. \
+                        docs/guides/roles.md says which roles may use each route.",
         "license": { "name": "Apache-2.0", "identifier": "Apache-2.0" },
     });
     description["components"]["securitySchemes"] = json!({ "token": { "type": "http", "scheme": "bearer" } });
@@ -180,16 +188,60 @@ mod tests {
         fn set_webhook_result(&self, _: Result<(), String>) {}
     }
 
+    /// Returns the roles that may use a route. It does not consult the table, so that a mistake there fails the test.
+    fn admitted(action: &str) -> &'static str {
+        let (method, path) = action.split_once(' ').unwrap();
+        match (method, path.trim_start_matches("/api/v1")) {
+            ("GET", "/" | "/assets/{*file}" | "/healthz" | "/ca.pem" | "/session") => "anyone",
+            ("POST" | "DELETE", "/session")
+            | (
+                "GET",
+                "/metrics"
+                | "/prometheus/targets"
+                | "/overview"
+                | "/stream"
+                | "/history/io"
+                | "/history/capacity",
+            )
+            | ("GET", "/nodes" | "/drives" | "/jobs" | "/events") => "admin operator viewer",
+            ("GET", "/openapi.json" | "/volumes" | "/volumes/{volume}" | "/trash")
+            | ("GET", "/volumes/{volume}/snapshots" | "/volumes/{volume}/tree") => {
+                "admin operator viewer admin:lab operator:lab viewer:lab"
+            }
+            (
+                "POST",
+                "/volumes"
+                | "/volumes/{volume}/grow"
+                | "/volumes/{volume}/clone"
+                | "/volumes/{volume}/rollback",
+            )
+            | ("POST", "/volumes/{volume}/snapshots" | "/trash/{volume}/restore" | "/jobs/{job}/cancel")
+            | ("DELETE", "/volumes/{volume}" | "/volumes/{volume}/snapshots/{snapshot}") => {
+                "admin operator admin:lab operator:lab"
+            }
+            (
+                "POST",
+                "/nodes/{node}/drain"
+                | "/nodes/{node}/undrain"
+                | "/drives/{drive}/drain"
+                | "/drives/{drive}/undrain",
+            ) => "admin",
+            _ => panic!("this test does not know the route {action}"),
+        }
+    }
+
     #[tokio::test]
-    async fn every_route_refuses_callers_without_its_permission() {
-        let [admin, reader, future, unknown] = [(); 4].map(|()| pki::generate_api_token());
-        let voter =
-            Voter(vec![(admin.clone(), "admin"), (reader.clone(), "read-only"), (future.clone(), "auditor")]);
+    async fn every_route_admits_exactly_its_roles() {
+        let roles = ["admin", "operator", "viewer", "admin:lab", "operator:lab", "viewer:lab", "auditor"];
+        let tokens = roles.map(|role| (pki::generate_api_token(), role));
         let control = Control::new(Vec::new(), Duration::ZERO).unwrap();
-        let router = crate::router(Arc::new(Monitor::new(control, Arc::new(voter), "/nonexistent".into())));
-        let public = ["/", "/assets/{*file}", "/healthz", "/ca.pem", "/api/v1/session"];
-        // The expectations do not use the table's permissions, so that a wrong one fails the test.
-        for Route { method, path, .. } in table() {
+        let monitor =
+            Arc::new(Monitor::new(control, Arc::new(Voter(tokens.to_vec())), "/nonexistent".into()));
+        let router = crate::router(monitor.clone());
+        // Reads wait for the first poll, which fails.
+        tokio::spawn(async move { monitor.run().await });
+        for route @ Route { method, path, permission, .. } in &table() {
+            let (action, expected) = (route.action(), admitted(&route.action()));
             let status = async |token: &str| {
                 let request =
                     Request::builder().method(&*method.to_uppercase()).uri(path.replace(['{', '}', '*'], ""));
@@ -199,16 +251,24 @@ mod tests {
                 };
                 router.clone().oneshot(request.body(Body::empty()).unwrap()).await.unwrap().status().as_u16()
             };
-            if method == "get" && public.contains(&path) {
-                assert_ne!(status("").await, 401, "{path}");
+            assert_eq!(*permission == Permission::Public, expected == "anyone", "{action}");
+            if expected == "anyone" {
+                assert_ne!(status("").await, 401, "{action}");
                 continue;
             }
-            let refusals = [status("").await, status(&unknown).await, status(&future).await];
-            assert_eq!(refusals, [401, 401, 403], "{method} {path}");
-            if method != "get" && path != "/api/v1/session" {
-                // Only the leader authorizes a change.
-                assert_eq!([status(&reader).await, status(&admin).await], [403, 503], "{method} {path}");
+            assert_eq!([status("").await, status(&pki::generate_api_token()).await], [401; 2], "{action}");
+            for (token, role) in &tokens {
+                let status = status(token).await;
+                if !expected.split(' ').any(|admitted| admitted == *role) {
+                    assert_eq!(status, 403, "{action} as {role}");
+                } else if *method != "get" && *path != "/api/v1/session" {
+                    assert_eq!(status, 503, "only the leader authorizes {action} as {role}");
+                } else {
+                    assert!(![401, 403].contains(&status), "{action} as {role}");
+                }
             }
         }
+        let listed = ::roles::table::actions().filter(|action| action.contains(" /"));
+        assert_eq!(listed.count(), table().len(), "the table of roles lists a route that does not exist");
     }
 }

@@ -45,6 +45,10 @@ pub struct Config {
     pub heartbeat_ms: u64,
     /// Minimum election timeout in milliseconds, from twice `heartbeat_ms` to 60,000.
     pub election_ms: u64,
+    /// File to which the records of the audit log are appended as JSON lines.
+    pub audit_file: Option<PathBuf>,
+    /// Whether to write the records of the audit log to the daemon's own log.
+    pub audit_to_log: bool,
     /// Log filter, such as `info` or `info,openraft=debug`.
     pub log: String,
     /// Output format of the log.
@@ -67,6 +71,8 @@ impl Default for Config {
             certificate_lifetime_secs: YEAR_SECS,
             heartbeat_ms: 200,
             election_ms: 600,
+            audit_file: None,
+            audit_to_log: false,
             // openraft logs every failed retry as an error, so only its storage errors are enabled. metad
             // itself reports unreachable members and the error that stops Raft.
             log: "info,openraft=off,openraft::storage=error,openraft::core::sm=error".into(),
@@ -126,6 +132,7 @@ impl Config {
         config::check_log_filter(&self.log)?;
         Ok(Config {
             web_certificate: self.web_certificate.as_ref().map(|path| base.join(path)),
+            audit_file: self.audit_file.as_ref().map(|path| base.join(path)),
             web_key: self.web_key.as_ref().map(|path| base.join(path)),
             state_dir: base.join(&self.state_dir),
             admin_socket: base.join(&self.admin_socket),

@@ -9,6 +9,7 @@
 
 use crate::access::gate;
 use crate::access::roster::Roster;
+use crate::audit::Recorder;
 use crate::raft::network::ClusterCell;
 use crate::raft::state_machine::{Committed, MachineCall, to_index};
 use crate::raft::types::{EncodedCommand, Raft, Reply};
@@ -16,7 +17,7 @@ use meta::{
     AdminRefusal, AdminRequest, AdminResponse, Command, KeyChange, MetaState, Proposal, Response, Service,
     ServiceEffect, ServiceEvent, Table, Token,
 };
-use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
+use proto::control::{MetaRequest, MetaResponse, SessionKind, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Time};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -33,9 +34,14 @@ pub type AdminResult = Option<Result<AdminResponse, AdminRefusal>>;
 type Read = Box<dyn FnOnce(&MetaState) + Send>;
 
 /// A message to the driver task. Most variants correspond to a method of [`Driver`].
-#[expect(clippy::large_enum_variant, reason = "a few hundred bytes per request are cheaper than an allocation")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a few hundred bytes per request are cheaper than an allocation"
+)]
 pub enum DriverCall {
     Node {
+        /// Set if the request belongs into the audit log.
+        caller: Option<meta::Caller>,
         from: NodeId,
         request: MetaRequest,
         done: oneshot::Sender<MetaResponse>,
@@ -75,6 +81,8 @@ pub enum DriverCall {
 pub struct Driver {
     calls: mpsc::UnboundedSender<DriverCall>,
     roster: watch::Receiver<Arc<Roster>>,
+    /// Takes the audit entries that belong to no command.
+    pub recorder: Arc<Recorder>,
 }
 
 /// The driver task has ended, which happens only during shutdown.
@@ -106,7 +114,7 @@ impl Driver {
             watches: BTreeMap::new(),
         };
         tokio::spawn(task.run(machine, queue));
-        Driver { calls, roster }
+        Driver { calls, roster, recorder: Arc::default() }
     }
 
     /// Returns who has access, according to the local state.
@@ -126,7 +134,10 @@ impl Driver {
         request: MetaRequest,
     ) -> Result<MetaResponse, ShuttingDown> {
         let (done, wait) = oneshot::channel();
-        self.send(DriverCall::Node { from, request, done });
+        let caller = matches!(request, MetaRequest::Attach { kind: SessionKind::Guest, .. })
+            .then(gate::caller)
+            .flatten();
+        self.send(DriverCall::Node { caller, from, request, done });
         wait.await.map_err(|_| ShuttingDown)
     }
 
@@ -143,7 +154,7 @@ impl Driver {
         request: AdminRequest,
     ) -> Result<AdminResult, ShuttingDown> {
         let (done, wait) = oneshot::channel();
-        self.send(DriverCall::Admin { caller: gate::caller(), dry_run, id, request, done });
+        self.send(DriverCall::Admin { caller: gate::caller_of(&request), dry_run, id, request, done });
         wait.await.map_err(|_| ShuttingDown)
     }
 
@@ -304,8 +315,14 @@ impl Task {
 
     fn call(&mut self, call: DriverCall) {
         match call {
-            DriverCall::Node { from, request, done } => {
+            DriverCall::Node { caller, from, request, done } => {
                 let token = self.token();
+                if let (Some(mut caller), MetaRequest::Attach { volume, force, .. }) = (caller, &request) {
+                    caller.entry.action = "AttachVolume".into();
+                    caller.entry.object = self.state.name_of(volume).unwrap_or_default();
+                    caller.entry.detail = if *force { "force".into() } else { String::new() };
+                    self.service.set_caller(token, caller);
+                }
                 self.nodes.insert(token, done);
                 self.event(ServiceEvent::Node { from, token, request });
             }

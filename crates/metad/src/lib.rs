@@ -25,6 +25,7 @@
 #![warn(missing_docs)]
 
 mod access;
+mod audit;
 pub mod config;
 mod driver;
 pub mod host;

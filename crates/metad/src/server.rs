@@ -56,6 +56,8 @@ pub struct Metad {
     follow: tokio::task::AbortHandle,
     /// The task that renews this metad's certificate.
     renewal: tokio::task::AbortHandle,
+    /// The task that delivers and mirrors audit records.
+    audit: tokio::task::AbortHandle,
 }
 
 /// The parts of a [`Metad`] that the local socket needs.
@@ -133,6 +135,7 @@ impl Metad {
         let nbd_addresses = NbdAddresses::default();
         let admin = Metad::routes(&driver, &members, &backups, nbd_addresses.clone());
         Ok(Metad {
+            audit: tokio::spawn(crate::audit::run(members.clone(), config.clone())).abort_handle(),
             running: Running { driver: driver.clone(), members, backups, admin },
             node: NodeRpc { driver, leadership, nbd_addresses, observer },
             peers: RaftRpc::new(transport, elections.clone(), raft.clone(), snapshots),
@@ -202,6 +205,7 @@ impl Metad {
         };
         voters.abort();
         self.renewal.abort();
+        self.audit.abort();
         self.raft.shutdown().await.context("cannot shut down Raft")?;
         ended
     }

@@ -27,6 +27,8 @@ pub trait LocalMetad: Send + Sync {
     fn webhook(&self) -> Option<String>;
     /// Looks up an API token by its digest. A standby cannot, and returns `None`.
     fn check_token(&self, hash: &[u8]) -> Option<CheckApiTokenResponse>;
+    /// Queues a record for the audit log.
+    fn audit(&self, _record: api::v1::AuditRecord) {}
     /// Returns the certificates of the cluster's authorities in PEM encoding.
     fn authorities_pem(&self) -> String;
     /// Adds the metrics of this metad itself.

@@ -65,13 +65,13 @@ const TABLE: &[(Callers, &[&str])] = &[
         "ListEvents", "Sample", "ListMetads", "ListVersions", "CheckStop", "ListDrives", "ShowDrive", "ListOrphans",
     ]),
 
-    // Changing volumes and snapshots.
+    // Changing volumes and snapshots. With `SetVolume`, a provisioner can change only the I/O limits.
     (ALL_OPERATORS | PROVISIONER, &[
-        "CreateVolume", "CloneVolume", "ResizeVolume", "CreateSnapshots",
+        "CreateVolume", "CloneVolume", "ResizeVolume", "SetVolume", "CreateSnapshots",
         "PublishVolume", "UnpublishVolume", "ClaimVolume", "RetireVolume", "ReleaseSnapshot",
     ]),
     (ALL_OPERATORS, &[
-        "RenameVolume", "SetVolume", "DeleteVolume", "RestoreVolume", "RollbackVolume", "FlattenVolume",
+        "RenameVolume", "DeleteVolume", "RestoreVolume", "RollbackVolume", "FlattenVolume",
         "VerifyVolume", "MigrateVolume", "ReconnectVolume", "MoveVolume", "AttachPolicy", "CancelJob",
         "RenameSnapshot", "DeleteSnapshot", "ProtectSnapshot", "LabelSnapshot", SHRINK, PROTECT,
     ]),
@@ -95,6 +95,29 @@ const TABLE: &[(Callers, &[&str])] = &[
         "Backup", "AdoptVolume", "DiscardFound", "LoseDrive",
         "Token", "CancelTokens", "RotateCa", "CreateUser", "ListUsers", "DeleteUser", "GrantVolume", "RevokeVolume",
         "CreateApiToken", "ListApiTokens", "RevokeApiToken", "CheckApiToken",
+    ]),
+
+    // HTTP. A route that calls the leader for a token is checked again there, as that call.
+    (ANYONE, &["GET /", "GET /assets/{*file}", "GET /healthz", "GET /ca.pem", "GET /api/v1/session"]),
+    (ALL_VIEWERS, &[
+        "GET /api/v1/openapi.json", "GET /api/v1/volumes", "GET /api/v1/volumes/{volume}",
+        "GET /api/v1/volumes/{volume}/snapshots", "GET /api/v1/volumes/{volume}/tree", "GET /api/v1/trash",
+    ]),
+    // These mix all projects. The dashboard's pages need them, so its login does too. blockd also serves `/metrics`.
+    (CLUSTER_VIEWERS, &[
+        "GET /metrics", "GET /prometheus/targets", "POST /api/v1/session", "DELETE /api/v1/session",
+        "GET /api/v1/overview", "GET /api/v1/stream", "GET /api/v1/history/io", "GET /api/v1/history/capacity",
+        "GET /api/v1/nodes", "GET /api/v1/drives", "GET /api/v1/jobs", "GET /api/v1/events",
+    ]),
+    (ALL_OPERATORS, &[
+        "POST /api/v1/volumes", "DELETE /api/v1/volumes/{volume}", "POST /api/v1/volumes/{volume}/grow",
+        "POST /api/v1/volumes/{volume}/clone", "POST /api/v1/volumes/{volume}/rollback",
+        "POST /api/v1/volumes/{volume}/snapshots", "DELETE /api/v1/volumes/{volume}/snapshots/{snapshot}",
+        "POST /api/v1/trash/{volume}/restore", "POST /api/v1/jobs/{job}/cancel",
+    ]),
+    (ADMIN, &[
+        "POST /api/v1/nodes/{node}/drain", "POST /api/v1/nodes/{node}/undrain",
+        "POST /api/v1/drives/{drive}/drain", "POST /api/v1/drives/{drive}/undrain",
     ]),
 
     // Between daemons.

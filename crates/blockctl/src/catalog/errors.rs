@@ -716,7 +716,8 @@ pub const ERRORS: &[Entry] = entries! {
     /// `blockctl token create`. A dashboard session also ends after a day, and when its metad restarts.
     E2610 "Token is missing or invalid"
 
-    /// A read-only token cannot change the cluster. `blockctl token list` shows the role of each token.
+    /// The token's role does not include this route. `blockctl token list` shows the role of each token, and
+    /// `docs/guides/roles.md` what each role may do.
     E2611 "Token lacks the permission"
 
     /// A change that is authenticated by the dashboard's cookie must come from the dashboard's own page. Programs
@@ -776,6 +777,19 @@ pub const ERRORS: &[Entry] = entries! {
     /// A cluster can have 1,000 projects and 1,000 classes.
     E2708 "Too many projects or classes"
 
+    /// The file for `blockctl apply` is not valid YAML, or has an unknown key or a malformed value. The message begins
+    /// with the line. Nothing was changed. `blockctl config export` prints a valid file.
+    E2720 "Invalid configuration file"
+
+    /// `blockctl apply` never shrinks a volume, and cannot change a policy or a volume's `chunk_size`,
+    /// `write_through` or `fail_when_degraded`. Nothing was changed. Make the file agree with the cluster, or give
+    /// the entry another name to create a new object.
+    E2721 "Difference cannot be applied in place"
+
+    /// The file gives a volume another placement, or puts a drive with replicas into another pool. That copies data,
+    /// so `blockctl apply` does it only with `--move`. Nothing was changed.
+    E2722 "Applying the file would move data"
+
     /// A cluster has at most 256 named pools. Delete one that is no longer used.
     E2730 "Too many pools"
 
@@ -805,4 +819,13 @@ pub const ERRORS: &[Entry] = entries! {
 
     /// The failure domain is `node` or `zone`. The media type is `nvme`, `ssd` or `hdd`.
     E2737 "Invalid failure domain or media type"
+
+    /// A record does not match its hash, records are missing or out of order, or the log does not end at the expected
+    /// head. The `cause` line names the first defect. An export also fails in this way once the cluster has newer
+    /// records; verify it with the head that `audit export` has printed. See `docs/guides/audit.md`.
+    E2760 "Audit log fails verification"
+
+    /// The cluster retains only its newest 50,000 audit records, so it cannot confirm an older one. Verify an old file
+    /// with `--head`, or together with the files that continue it.
+    E2761 "Audit record is no longer retained"
 };

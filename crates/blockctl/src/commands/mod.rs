@@ -8,6 +8,7 @@
 //! [`Context::destructive_change`], which implement `--dry-run`. A handler that changes anything else makes
 //! its checks and then calls [`Context::preview`] or [`Context::confirm`].
 
+mod audit;
 mod cluster;
 mod definition;
 mod dev;
@@ -16,7 +17,7 @@ mod job;
 mod load;
 mod monitoring;
 mod node;
-mod policy;
+pub mod policy;
 mod pool;
 pub mod snapshot;
 mod user;
@@ -78,6 +79,12 @@ pub enum Command {
     /// Manage classes, which bundle a pool, copies, limits and a snapshot policy.
     #[command(subcommand, after_help = examples!("class list"))]
     Class(definition::ClassCommand),
+    Apply(crate::apply::Apply),
+    /// Export the pools, policies, classes, projects and volumes as a file for `apply`.
+    ///
+    /// The cluster's settings are under `cluster config`.
+    #[command(subcommand, after_help = examples!("config export"))]
+    Config(crate::apply::ConfigCommand),
     /// Create, list and delete users, which have a certificate and a role.
     #[command(subcommand, after_help = examples!("user create ann --output ann"))]
     User(user::Command),
@@ -94,6 +101,9 @@ pub enum Command {
     #[command(subcommand, after_help = examples!("webhook set https://chat.example.com/hooks/abc"))]
     Webhook(monitoring::webhook::Command),
     Events(cluster::Events),
+    /// List, export and verify the audit log of changes, attaches and denials.
+    #[command(subcommand, after_help = examples!("audit list"))]
+    Audit(audit::Command),
     /// List, follow and cancel background jobs.
     #[command(subcommand, after_help = examples!("job list"))]
     Job(job::Command),
@@ -134,6 +144,7 @@ impl Command {
             | Command::Job(job::Command::List { watch }) => *watch,
             Command::Volume(volume::Command::Metrics(args)) => args.watch,
             Command::Events(args) => args.watch,
+            Command::Audit(audit::Command::List(args)) => args.watch,
             Command::Top(args) => args.is_live(context),
             _ => false,
         }
@@ -150,6 +161,8 @@ impl Command {
             Command::Policy(command) => block_on(command.run(context)),
             Command::Project(command) => block_on(command.run(context)),
             Command::Class(command) => block_on(command.run(context)),
+            Command::Apply(args) => args.run(context),
+            Command::Config(command) => block_on(command.run(context)),
             Command::User(command) => block_on(command.run(context)),
             Command::Token(command) => block_on(command.run(context)),
             Command::Top(args) => block_on(args.run(context)),
@@ -158,6 +171,7 @@ impl Command {
             Command::Dashboard(args) => block_on(args.run(context)),
             Command::Webhook(command) => block_on(command.run(context)),
             Command::Events(args) => block_on(args.run(context)),
+            Command::Audit(command) => block_on(command.run(context)),
             Command::Job(command) => block_on(command.run(context)),
             Command::Load(args) => args.run(context),
             Command::Dev(command) => block_on(command.run(context)),

@@ -334,6 +334,7 @@ impl Member {
                     resolve_bases(&export, &snapshots, async |request| self.look_up(&request).await).await;
                 self.shard.send(ToShard::ChangeBases { connection, export, response });
             }
+            ToControl::Audit(record) => self.metad.report_access(*record).await,
             ToControl::SaveClients { text } => self.save_clients(text).await,
             ToControl::Failed { drive } => {
                 if let Err(error) =

@@ -377,6 +377,28 @@ impl MetadClient {
         let request = v1::CheckApiTokenRequest { hash: hash.0.to_vec() };
         self.try_leader(async move |mut leader| leader.check_api_token(request).await).await
     }
+
+    /// Sends a record for the audit log. If that fails, it goes to this daemon's log instead.
+    pub async fn report_access(&self, record: v1::AuditRecord) {
+        // Remote clients cause these calls, and must not be able to accumulate them.
+        static IN_FLIGHT: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(64);
+        let call = |channel| {
+            let record = record.clone();
+            async move { node_service(channel).report_access(record).await }
+        };
+        let permit = IN_FLIGHT.try_acquire();
+        if permit.is_err() || self.with_leader(Duration::from_secs(10), call).await.is_err() {
+            let v1::AuditRecord { caller, address, action, object, result, .. } = &record;
+            tracing::info!(
+                caller,
+                address,
+                action,
+                object,
+                result,
+                "cannot report an access for the audit log"
+            );
+        }
+    }
 }
 
 #[cfg(test)]

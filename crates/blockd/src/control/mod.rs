@@ -84,6 +84,8 @@ pub enum ToControl {
         /// Names of snapshots of the export's volume.
         snapshots: Vec<String>,
     },
+    /// Report an access of a remote client for the audit log.
+    Audit(Box<api::v1::AuditRecord>),
     /// Store the clients' records durably and respond with [`ToShard::ClientsSaved`].
     SaveClients {
         /// The new content of the file.

@@ -1,10 +1,12 @@
 //! Serves `/metrics` on `metrics_address`, to clients that have an API token.
 
 use super::metrics;
+use crate::control::ToControl;
 use crate::control::member::Member;
 use api::https::Client;
 use api::listener::Listener;
 use api::tokens::{Authenticator, Rejection};
+use api::v1::AuditRecord;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::http::header::WWW_AUTHENTICATE;
@@ -42,14 +44,29 @@ impl Site {
             }
             None => Err(Rejection::Invalid),
         };
+        let deny = |caller, reason| {
+            let address = request.extensions.get().and_then(|client: &Client| client.address);
+            let record = AuditRecord::new(caller, address, api::audit::METRICS, "").denied(reason);
+            self.control.spawn(self.member.clone().handle(ToControl::Audit(Box::new(record))));
+        };
         match checked {
+            Ok(token) if !token.may(api::audit::METRICS) => {
+                deny(Some(format!("token/{}", token.name)), "the role does not permit this");
+                let text =
+                    "The token's role does not permit this. The page needs a role in the whole cluster.\n";
+                (StatusCode::FORBIDDEN, text).into_response()
+            }
             Ok(_) => {
                 request.extensions.get().into_iter().for_each(Client::trust);
                 metrics::respond(&self.member).await
             }
             Err(Rejection::Invalid) => {
+                // A request without a token costs the leader nothing, and must remain that cheap.
+                if api::tokens::bearer(&request.headers).is_some() {
+                    deny(None, "the token is unknown, revoked or expired");
+                }
                 let text = "A valid API token is required, in the header \"Authorization: Bearer TOKEN\". Create one \
-                            with: blockctl token create NAME --role read-only\n";
+                            with: blockctl token create NAME --role viewer\n";
                 (StatusCode::UNAUTHORIZED, [(WWW_AUTHENTICATE, "Bearer")], text).into_response()
             }
             Err(Rejection::Unverifiable) => {

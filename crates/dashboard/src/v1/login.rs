@@ -1,7 +1,7 @@
 //! Exchanges a token for a session cookie, so that a browser does not have to store the token.
 
 use crate::app::Shared;
-use crate::auth::{self, Caller, Credential, Permission, cookie_name};
+use crate::auth::{self, Caller, Credential, cookie_name};
 use crate::error::{Error, Result};
 use crate::sessions::LIFETIME;
 use axum::extract::State;
@@ -26,7 +26,7 @@ pub struct Login {
 
 impl From<Caller> for Login {
     fn from(Caller { token, .. }: Caller) -> Login {
-        let may_change = Permission::Change.is_granted_to(&token.role);
+        let may_change = token.may("POST /api/v1/volumes");
         Login { name: Some(token.name), role: Some(token.role), may_change }
     }
 }

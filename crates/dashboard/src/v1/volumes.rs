@@ -3,10 +3,11 @@
 use super::types::{Activity, Resync, node_name};
 use super::{convert, non_empty};
 use crate::app::{App, Shared};
+use crate::auth::Caller;
 use crate::error::Result;
 use api::v1;
-use axum::Json;
 use axum::extract::{Path, Query, State};
+use axum::{Extension, Json};
 use client::control::Rpc;
 use proto::DriveId;
 use serde::{Deserialize, Serialize};
@@ -137,8 +138,16 @@ fn select(all: &[v1::VolumeSummary], sample: &v1::ClusterSample, query: &Volumes
     get, path = "/api/v1/volumes", params(VolumesQuery),
     responses((status = 200, description = "One page of the volumes", body = Volumes))
 )]
-pub async fn list_volumes(State(app): Shared, Query(query): Query<VolumesQuery>) -> Result<Json<Volumes>> {
-    let (volumes, sample) = (app.volumes().await?, app.sample().await?);
+pub async fn list_volumes(
+    State(app): Shared,
+    Extension(caller): Extension<Caller>,
+    Query(query): Query<VolumesQuery>,
+) -> Result<Json<Volumes>> {
+    let (mut volumes, sample) = (app.volumes().await?, app.sample().await?);
+    if let Some(project) = caller.token.rights().and_then(|rights| rights.project) {
+        let own = volumes.iter().filter(|volume| proto::names::project_of(&volume.name) == Some(&project));
+        volumes = own.cloned().collect();
+    }
     Ok(Json(select(&volumes, &sample, &query)))
 }
 
@@ -218,9 +227,13 @@ struct Fault {
     get, path = "/api/v1/volumes/{volume}", params(("volume" = String, Path)),
     responses((status = 200, description = "The volume", body = Volume))
 )]
-pub async fn show_volume(State(app): Shared, Path(name): Path<String>) -> Result<Json<Volume>> {
+pub async fn show_volume(
+    State(app): Shared,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<Json<Volume>> {
     let request = v1::ShowVolumeRequest { name, first_chunk: 0, chunk_limit: 0 };
-    let volume = app.call(request, Rpc::show_volume).await?.volume.unwrap_or_default();
+    let volume = app.call_as(&caller, request, Rpc::show_volume).await?.volume.unwrap_or_default();
     let sample = app.sample().await?;
     let placement = volume.shares.iter().map(|share| {
         let drive =
@@ -318,8 +331,10 @@ impl From<&v1::Snapshot> for Snapshot {
     }
 }
 
-async fn snapshots_of(app: &App, volume: String) -> Result<Vec<Snapshot>> {
-    Ok(convert(&app.call(v1::ListSnapshotsRequest { volume }, Rpc::list_snapshots).await?.snapshots))
+async fn snapshots_of(app: &App, caller: &Caller, volume: String) -> Result<Vec<Snapshot>> {
+    Ok(convert(
+        &app.call_as(caller, v1::ListSnapshotsRequest { volume }, Rpc::list_snapshots).await?.snapshots,
+    ))
 }
 
 /// Lists the snapshots of a volume.
@@ -327,8 +342,12 @@ async fn snapshots_of(app: &App, volume: String) -> Result<Vec<Snapshot>> {
     get, path = "/api/v1/volumes/{volume}/snapshots", params(("volume" = String, Path)),
     responses((status = 200, description = "The snapshots", body = Snapshots))
 )]
-pub async fn list_snapshots(State(app): Shared, Path(volume): Path<String>) -> Result<Json<Snapshots>> {
-    Ok(Json(Snapshots { snapshots: snapshots_of(&app, volume).await? }))
+pub async fn list_snapshots(
+    State(app): Shared,
+    Extension(caller): Extension<Caller>,
+    Path(volume): Path<String>,
+) -> Result<Json<Snapshots>> {
+    Ok(Json(Snapshots { snapshots: snapshots_of(&app, &caller, volume).await? }))
 }
 
 /// A volume and its descendants. To walk the tree, look up each of a snapshot's `clones` in `volumes`.
@@ -344,13 +363,17 @@ pub struct Tree {
     get, path = "/api/v1/volumes/{volume}/tree", params(("volume" = String, Path)),
     responses((status = 200, description = "The tree", body = Tree))
 )]
-pub async fn show_tree(State(app): Shared, Path(root): Path<String>) -> Result<Json<Tree>> {
+pub async fn show_tree(
+    State(app): Shared,
+    Extension(caller): Extension<Caller>,
+    Path(root): Path<String>,
+) -> Result<Json<Tree>> {
     let live = app.volumes().await?;
     let (mut volumes, mut pending) = (BTreeMap::new(), VecDeque::from([root]));
     while let Some(name) = pending.pop_front() {
         let mut snapshots = None;
         if volumes.len() < TREE_VOLUMES_MAX {
-            snapshots = Some(snapshots_of(&app, name.clone()).await?);
+            snapshots = Some(snapshots_of(&app, &caller, name.clone()).await?);
         }
         for clone in snapshots.iter().flatten().flat_map(|snapshot| &snapshot.clones) {
             if live.binary_search_by(|volume| volume.name.cmp(clone)).is_ok() && !volumes.contains_key(clone)
@@ -385,8 +408,8 @@ struct TrashedVolume {
 
 /// Lists the volumes in the trash.
 #[utoipa::path(get, path = "/api/v1/trash", responses((status = 200, description = "The trash", body = Trash)))]
-pub async fn list_trash(State(app): Shared) -> Result<Json<Trash>> {
-    let trash = app.call(v1::ListTrashRequest {}, Rpc::list_trash).await?;
+pub async fn list_trash(State(app): Shared, Extension(caller): Extension<Caller>) -> Result<Json<Trash>> {
+    let trash = app.call_as(&caller, v1::ListTrashRequest {}, Rpc::list_trash).await?;
     let volumes = trash.volumes.into_iter().map(|volume| TrashedVolume {
         id: format!("v{}", volume.id),
         name: volume.name,

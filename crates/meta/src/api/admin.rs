@@ -35,6 +35,8 @@ pub enum AdminRequest {
     ClusterInit { cluster: ClusterId, name: String },
     /// Changes who has access to the cluster.
     Access(crate::access::AccessOp),
+    /// Appends an entry that belongs to no change to the audit log.
+    Audit(Box<audit::Entry>),
     /// Returns the cluster's health and totals.
     ClusterStatus,
     /// Returns all settings.

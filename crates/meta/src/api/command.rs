@@ -441,6 +441,12 @@ pub enum Op {
     /// Changes pools, or the placement of a volume.
     Pools(crate::pools::PoolOp),
 
+    /// Appends an entry to the audit log.
+    AuditAppend(Box<audit::Entry>),
+    /// Applies `op`, and appends `entry` with the command's time and result to the audit log. If `is_routine` is set, it
+    /// does so only if `op` has logged an event.
+    Audited { entry: Box<audit::Entry>, is_routine: bool, op: Box<Op> },
+
     // New operations go above this one, which must stay last.
     /// The operation that only the test version knows.
     #[cfg(any(test, feature = "next-version"))]
@@ -455,6 +461,8 @@ impl Op {
             Op::NextVersion => FeatureLevel::NEXT_VERSION,
             Op::Provision { .. } | Op::Pools(_) => FeatureLevel::PROVISIONING,
             Op::Catalog(_) => FeatureLevel::PROVISIONING,
+            Op::AuditAppend(_) => FeatureLevel::PROVISIONING,
+            Op::Audited { op, .. } => op.level().max(FeatureLevel::PROVISIONING),
             Op::Access(
                 AccessOp::UserCreate { user: User { role: UserRole::Other(_), .. }, .. }
                 | AccessOp::Log(

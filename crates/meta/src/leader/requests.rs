@@ -271,6 +271,7 @@ impl Service {
         let command = |op| Ok(Decided::Command(op));
         match request {
             AdminRequest::ClusterInit { cluster, name } => command(Op::ClusterInit { cluster, name }),
+            AdminRequest::Audit(entry) => command(Op::AuditAppend(entry)),
             AdminRequest::Access(op) => command(Op::Access(op)),
             AdminRequest::SettingSet { key, value } => {
                 command(Op::SettingSet { setting: Setting::parse(&key, &value)? })

@@ -39,6 +39,7 @@ use crate::state::model::PolicyId;
 use proto::compat::FeatureLevel;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Span, Time};
+use roles::Principal;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Identifies a request that awaits a response. The I/O layer chooses the value.
@@ -53,7 +54,7 @@ pub struct Proposal(pub u64);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Caller {
     /// Its rights.
-    pub principal: roles::Principal,
+    pub principal: Principal,
     /// Its name, its address and its request. The time and the result are not set yet.
     pub entry: audit::Entry,
 }
@@ -198,7 +199,7 @@ pub struct Service {
     pending: BTreeMap<Proposal, Waiter>,
     /// Internal proposals in flight. At most one is in flight for each key.
     pub(crate) internal: BTreeMap<Proposal, ProposalKey>,
-    /// The callers of the admin requests that await a response.
+    /// The callers of the requests that await a response.
     pub(crate) callers: BTreeMap<Token, Caller>,
     effects: VecDeque<ServiceEffect>,
     pub(crate) liveness: Liveness,
@@ -420,6 +421,25 @@ impl Service {
         if needed > level { Err(AdminRefusal::LevelTooLow { needed, level }) } else { Ok(()) }
     }
 
+    /// Makes the command of a caller record itself in the audit log, if the feature level allows that.
+    fn audited(&self, waiter: Waiter, op: Op) -> Op {
+        let (Waiter::Admin(token) | Waiter::Attach(token, _)) = waiter else { return op };
+        match self.callers.get(&token) {
+            Some(caller)
+                if self.level >= Some(FeatureLevel::PROVISIONING) && !matches!(op, Op::AuditAppend(_)) =>
+            {
+                // Nodes repeat their registrations, and the attaches that were refused.
+                let is_routine = caller.principal == Principal::Node;
+                Op::Audited {
+                    entry: Box::new(caller.entry.clone().sanitized()),
+                    is_routine,
+                    op: Box::new(op),
+                }
+            }
+            _ => op,
+        }
+    }
+
     fn submit(&mut self, waiter: Waiter, request: Option<RequestId>, op: Op) -> Proposal {
         self.next_proposal += 1;
         let proposal = Proposal(self.next_proposal);
@@ -432,10 +452,14 @@ impl Service {
             self.failed(proposal);
             return proposal;
         }
+        // The event of an enrollment names the daemon, and so needs no caller.
         let caller = match waiter {
-            Waiter::Admin(token) => self.callers.get(&token).map(|caller| caller.entry.caller.clone()),
+            Waiter::Admin(token) => {
+                self.callers.get(&token).filter(|caller| caller.principal != Principal::Anonymous)
+            }
             _ => None,
         };
+        let (caller, op) = (caller.map(|caller| caller.entry.caller.clone()), self.audited(waiter, op));
         let command = Command { at_ms: self.stamp_ms(), uptime_ms: self.uptime_ms(), request, caller, op };
         match waiter {
             Waiter::Admin(token) if self.dry_runs.contains(token) => {
@@ -532,6 +556,7 @@ impl Service {
     // Responses.
 
     pub(crate) fn respond_to_node(&mut self, token: Token, response: MetaResponse) {
+        self.callers.remove(&token);
         self.effects.push_back(ServiceEffect::RespondToNode { token, response });
     }
     pub(crate) fn respond_to_admin(&mut self, token: Token, response: Result<AdminResponse, AdminRefusal>) {

@@ -11,10 +11,11 @@
 //!
 //! - Every row change goes through `mark_dirty`, so the changes that `apply` returns are enough for
 //!   [`MetaState::load`] to rebuild an identical state.
-//! - A refused command changes nothing except the applied index, the clock and the response cache.
+//! - A refused command changes nothing except the applied index, the clock, the response cache and the audit log.
 
 pub mod access;
 pub(crate) mod apply;
+pub mod audit;
 pub mod catalog;
 pub(crate) mod changelog;
 pub mod chunks;
@@ -92,6 +93,7 @@ pub struct MetaState {
     pub(crate) removed: BTreeMap<DriveId, u64>,
     access: access::Access,
     web: access::web::Web,
+    audit: audit::AuditLog,
     catalog: catalog::Catalog,
     usages: BTreeMap<VolumeId, provisioning::Usage>,
     pools: pools::Pools,
@@ -129,6 +131,7 @@ impl PartialEq for MetaState {
             && self.removed == other.removed
             && self.access == other.access
             && self.web == other.web
+            && self.audit == other.audit
             && self.catalog == other.catalog
             && self.usages == other.usages
             && self.pools == other.pools
@@ -159,9 +162,11 @@ impl MetaState {
         let cached = command.request.and_then(|r| self.cached_response(r));
         let response = cached.unwrap_or_else(|| {
             let last_event = self.header.last_event;
-            let response = self.dispatch_op(command.at_ms, &command.op);
+            let inner = command.unwrapped();
+            let response = self.dispatch_op(command.at_ms, &inner.op);
+            self.audit_command(command, &response, last_event);
             self.grant_to_creator(command, &response);
-            self.attribute_events(command, &response, last_event);
+            self.attribute_events(&inner, &response, last_event);
             if let Some(request) = command.request {
                 self.cache_response(request, &response);
             }

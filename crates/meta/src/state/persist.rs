@@ -44,6 +44,8 @@ impl MetaState {
             Key::Definitions => self.has_definitions().then(|| encode(&self.catalog.definitions)),
             Key::CatalogEntry(v) => self.catalog.entries.get(&v).map(encode),
             Key::Web => (!self.web.is_empty()).then(|| encode(&self.web)),
+            Key::AuditHead => (self.audit.head.length > 0).then(|| encode(&self.audit.head)),
+            Key::AuditRecord(n) => self.audit.records.get(&n).map(|record| encode(&**record)),
             Key::Access => self.has_access_row().then(|| encode(&self.access)),
             Key::Recovery => self.recovery.as_ref().map(encode),
             Key::Frozen(b) => self.frozen.get(&b).map(encode),
@@ -93,6 +95,8 @@ impl MetaState {
             .chain(self.has_pools().then_some(Key::Pools))
             .chain(self.pools.drives.keys().map(|d| Key::DrivePool(*d)))
             .chain(self.pools.volumes.keys().map(|v| Key::Placement(*v)))
+            .chain((self.audit.head.length > 0).then_some(Key::AuditHead))
+            .chain(self.audit.records.keys().map(|n| Key::AuditRecord(*n)))
             .map(|k| Row {
                 table: k.table(),
                 key: k.bytes(),
@@ -171,6 +175,8 @@ impl MetaState {
             Key::Job(j) => drop(self.jobs.insert(j, decode(value)?)),
             Key::Access => self.access = decode(value)?,
             Key::Web => self.web = decode(value)?,
+            Key::AuditHead => self.audit.head = decode(value)?,
+            Key::AuditRecord(n) => drop(self.audit.records.insert(n, Arc::new(decode(value)?))),
             Key::Definitions => self.catalog.definitions = decode(value)?,
             Key::CatalogEntry(v) => drop(self.catalog.entries.insert(v, decode(value)?)),
             Key::Recovery => self.recovery = Some(decode(value)?),

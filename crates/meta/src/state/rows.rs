@@ -73,10 +73,14 @@ pub enum Table {
     DrivePools = 49,
     /// Placements other than the default, by volume.
     Placements = 50,
+    /// The single row with the head of the audit log.
+    AuditHead = 51,
+    /// The records of the audit log, by number.
+    AuditRecords = 52,
 }
 impl Table {
     /// Every table.
-    pub const ALL: [Table; 30] = [
+    pub const ALL: [Table; 32] = [
         Table::Header,
         Table::Settings,
         Table::Nodes,
@@ -107,6 +111,8 @@ impl Table {
         Table::Pools,
         Table::DrivePools,
         Table::Placements,
+        Table::AuditHead,
+        Table::AuditRecords,
     ];
     /// Returns the table with the given on-disk number.
     pub fn from_number(n: u8) -> Option<Table> {
@@ -185,6 +191,8 @@ pub(crate) enum Key {
     DrivePool(DriveId),
     Placement(VolumeId),
     Web,
+    AuditHead,
+    AuditRecord(u64),
     Definitions,
     CatalogEntry(VolumeId),
 }
@@ -212,6 +220,8 @@ impl Key {
             Key::Quota(_) => Table::Quotas,
             Key::Access => Table::Access,
             Key::Web => Table::Web,
+            Key::AuditHead => Table::AuditHead,
+            Key::AuditRecord(_) => Table::AuditRecords,
             Key::Definitions => Table::Definitions,
             Key::CatalogEntry(_) => Table::CatalogEntries,
             Key::Pools => Table::Pools,
@@ -228,7 +238,7 @@ impl Key {
     pub(crate) fn bytes(self) -> Vec<u8> {
         match self {
             Key::Head | Key::Settings | Key::Pools | Key::Recovery | Key::Access | Key::Web => vec![0],
-            Key::Definitions => vec![0],
+            Key::Definitions | Key::AuditHead => vec![0],
             Key::CatalogEntry(v) => v.0.to_be_bytes().to_vec(),
             Key::Node(n) => n.0.to_be_bytes().to_vec(),
             Key::Drive(d) | Key::Removed(d) | Key::DrivePool(d) => d.0.to_be_bytes().to_vec(),
@@ -244,7 +254,7 @@ impl Key {
                 [&d.0.to_be_bytes()[..], &b.0.to_be_bytes(), &page.to_be_bytes()].concat()
             }
             Key::CachedResponse(r) => r.0.to_be_bytes().to_vec(),
-            Key::Event(e) => e.to_be_bytes().to_vec(),
+            Key::Event(e) | Key::AuditRecord(e) => e.to_be_bytes().to_vec(),
             Key::Snapshot(b, g) => [&b.0.to_be_bytes()[..], &g.0.to_be_bytes()].concat(),
             Key::Policy(p) => p.0.to_be_bytes().to_vec(),
             Key::PolicyUse(v, p) => [v.0.to_be_bytes(), p.0.to_be_bytes()].concat(),
@@ -287,6 +297,8 @@ impl Key {
             Table::Jobs => Key::Job(JobId(be64(key)?)),
             Table::Access => Key::Access,
             Table::Web => Key::Web,
+            Table::AuditHead => Key::AuditHead,
+            Table::AuditRecords => Key::AuditRecord(be64(key)?),
             Table::Definitions => Key::Definitions,
             Table::CatalogEntries => Key::CatalogEntry(VolumeId(be64(key)?)),
             Table::Pools => Key::Pools,

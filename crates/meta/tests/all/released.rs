@@ -44,6 +44,8 @@ fn released_rows_are_unchanged() {
     if fixtures::is_released(FeatureLevel::PROVISIONING.0) {
         check_row::<meta::provisioning::Usage>("row-usage");
         check_row::<meta::access::web::Web>("row-web");
+        check_row::<audit::Head>("row-audit-head");
+        check_row::<audit::Record>("row-audit-record");
         check_row::<meta::pools::DriveRow>("row-drive-pool");
         check_row::<meta::pools::VolumeRow>("row-placement");
         check_row::<meta::catalog::Definitions>("row-definitions");

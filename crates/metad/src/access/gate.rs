@@ -6,6 +6,7 @@
 use super::refuse;
 use super::roster::{Roster, Standing};
 use super::upstream::Upstream;
+use crate::audit::Recorder;
 use crate::driver::Driver;
 use crate::rpc::cluster::refused;
 use crate::rpc::leadership::Leadership;
@@ -13,13 +14,13 @@ use crate::server::Running;
 use api::tokens::ADDRESS_HEADER;
 use axum::extract::Request;
 use axum::response::Response;
-use meta::Caller;
 use meta::access::AccessRefusal;
+use meta::{AdminRequest, Caller};
 use pki::{Certificate, Subject};
 use proto::{NodeId, exit};
 use roles::Principal;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use tonic::Status;
 use tower::ServiceExt;
 
@@ -52,6 +53,8 @@ pub struct PeerInfo {
 struct Origin {
     caller: Caller,
     peer: Option<Arc<Peer>>,
+    /// The first objects that the handler has passed to the leader, for the record of a denial.
+    object: Arc<OnceLock<String>>,
 }
 
 tokio::task_local! {
@@ -63,7 +66,11 @@ impl Origin {
     fn new(request: &Request, address: String) -> Origin {
         let (caller, action) = (audit::ANONYMOUS.into(), roles::grpc_action(request.uri().path()).into());
         let entry = audit::Entry { caller, address, action, ..Default::default() };
-        Origin { caller: Caller { principal: Principal::Anonymous, entry }, peer: None }
+        Origin {
+            caller: Caller { principal: Principal::Anonymous, entry },
+            peer: None,
+            object: Arc::default(),
+        }
     }
 
     /// Makes `account` on `host` the caller. An account that stands for a token has only the token's rights.
@@ -95,14 +102,44 @@ impl Origin {
         }
     }
 
-    /// Passes the request on to `routes` if it was `admitted`.
-    async fn serve(self, admitted: Result<(), Status>, routes: &axum::Router, request: Request) -> Response {
-        if let Err(status) = admitted {
-            return status.into_http();
+    /// Passes the request on to `routes` if it was `admitted`. Records a denial, whoever has decided on it.
+    async fn serve(
+        self,
+        admitted: Result<(), Status>,
+        recorder: Option<&Recorder>,
+        routes: &axum::Router,
+        request: Request,
+    ) -> Response {
+        let Ok(response) = match admitted {
+            Ok(()) => ORIGIN.scope(self.clone(), routes.clone().oneshot(request)).await,
+            Err(status) => Ok(status.into_http()),
+        };
+        let (result, detail) = match Status::from_header_map(response.headers()) {
+            Some(status) if is_denial(&status) => (audit::DENIED.into(), status.message().into()),
+            // A backup changes nothing, but contains the key of the certificate authority.
+            None if self.caller.entry.action == "Backup" => (audit::OK.into(), String::new()),
+            _ => return response,
+        };
+        if let Some(recorder) = recorder {
+            let object = self.object.get().cloned().unwrap_or_default();
+            recorder.record(audit::Entry { object, detail, result, ..self.caller.entry });
         }
-        let Ok(response) = ORIGIN.scope(self, routes.clone().oneshot(request)).await;
         response
     }
+}
+
+/// Returns whether a call has failed because of the caller's join token, certificate or role.
+fn is_denial(status: &Status) -> bool {
+    status.code() == tonic::Code::Unimplemented
+        || api::error::detail(status).is_some_and(|detail| matches!(detail.code, 1003 | 2100..=2102))
+}
+
+/// Returns the caller of the current request, which makes `request` of the leader.
+pub fn caller_of(request: &AdminRequest) -> Option<Caller> {
+    let Origin { mut caller, object, .. } = ORIGIN.try_with(Origin::clone).ok()?;
+    (caller.entry.object, caller.entry.detail) = (request.audit_object(), request.audit_detail());
+    object.get_or_init(|| caller.entry.object.clone());
+    Some(caller)
 }
 
 /// Returns the caller of the current request.
@@ -141,7 +178,7 @@ pub async fn serve_local(
     origin.caller.principal = Principal::Root;
     let roster = running.map(|running| running.driver.roster()).unwrap_or_default();
     let admitted = origin.act_for(account, host, &roster).and_then(|()| origin.authorize());
-    origin.serve(admitted, routes, request).await
+    origin.serve(admitted, running.map(|running| &*running.driver.recorder), routes, request).await
 }
 
 /// Returns the address of the client behind a request that has passed through a local socket.
@@ -211,8 +248,8 @@ impl Gate {
             let address = address.map(|address| address.to_canonical().to_string()).unwrap_or_default();
             let mut origin = Origin { peer, ..Origin::new(&request, address) };
             let admitted = self.authenticate(&request, &mut origin).and_then(|()| origin.authorize());
-            let routes = routes.clone();
-            async move { origin.serve(admitted, &routes, request).await }
+            let (routes, recorder) = (routes.clone(), self.driver.recorder.clone());
+            async move { origin.serve(admitted, Some(&recorder), &routes, request).await }
         })
     }
 

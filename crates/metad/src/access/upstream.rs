@@ -12,8 +12,9 @@ use crate::rpc::internal;
 use crate::rpc::leadership::Leadership;
 use api::enroll::{CREDENTIAL_FILE, RENEW_INTERVAL};
 use api::error::{NOT_LEADER, detail, not_leader};
+use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::enrollment_service_client::EnrollmentServiceClient;
-use api::v1::{Certificates, MetadMember, RenewRequest};
+use api::v1::{Certificates, MetadMember, RecordAuditRequest, RenewRequest};
 use axum::body::{Body, Bytes};
 use axum::http::request::Parts;
 use axum::response::Response;
@@ -29,7 +30,7 @@ use tower::ServiceExt;
 
 /// The file that lists the voters. Each line has an id, a space and an address.
 const VOTERS_FILE: &str = "voters";
-const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 struct Known {
@@ -195,6 +196,15 @@ impl Upstream {
         .await
     }
 
+    /// Asks the leader once to append a record to the audit log.
+    pub async fn record_audit(&self, request: &RecordAuditRequest) -> Result<(), Status> {
+        let call = self.call(|channel| {
+            let request = request.clone();
+            async move { ClusterServiceClient::new(channel).record_audit(request).await }
+        });
+        tokio::time::timeout(CALL_TIMEOUT, call).await.map_err(|_| not_leader(None))?.map(drop)
+    }
+
     /// Stores `credential` and uses it for new connections.
     pub async fn install(&self, credential: Credential) -> Result<(), Status> {
         let (tls, path) = (self.transport.tls.clone(), self.state_dir.join(CREDENTIAL_FILE));
@@ -215,7 +225,7 @@ impl Upstream {
             async move { EnrollmentServiceClient::new(channel).renew(request).await }
         });
         let response =
-            tokio::time::timeout(RENEW_TIMEOUT, call).await.map_err(|_| not_leader(None))??.into_inner();
+            tokio::time::timeout(CALL_TIMEOUT, call).await.map_err(|_| not_leader(None))??.into_inner();
         self.set_voters(&response.members);
         match response.certificates {
             Some(new) => self.install(new.with_key(credential.key().clone()).map_err(internal)?).await,

@@ -34,6 +34,10 @@ impl LocalMetad for Members {
         self.is_voter().then(|| settings::check_token(&self.driver.roster(), hash))
     }
 
+    fn audit(&self, record: api::v1::AuditRecord) {
+        self.driver.recorder.record(audit::Record::from(record).entry);
+    }
+
     fn authorities_pem(&self) -> String {
         Members::authorities_pem(self)
     }

@@ -119,7 +119,7 @@ impl ClusterRpc {
     }
 
     /// Executes a request whose response has no content.
-    pub(super) async fn perform(&self, id: &[u8], request: AdminRequest) -> RpcResult<Done> {
+    pub(crate) async fn perform(&self, id: &[u8], request: AdminRequest) -> RpcResult<Done> {
         self.execute(id, request).await?;
         Ok(Response::new(Done {}))
     }
@@ -314,6 +314,14 @@ impl ClusterService for ClusterRpc {
             }
             other => Err(unexpected(&other)),
         }
+    }
+
+    async fn list_audit(&self, request: Request<v1::ListAuditRequest>) -> RpcResult<v1::AuditLog> {
+        self.audit_log(request.into_inner()).await
+    }
+
+    async fn record_audit(&self, request: Request<v1::RecordAuditRequest>) -> RpcResult<Done> {
+        self.append_audit(request.into_inner()).await
     }
 
     async fn sample(&self, _: Request<v1::SampleRequest>) -> RpcResult<v1::ClusterSample> {

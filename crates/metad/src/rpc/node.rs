@@ -249,7 +249,8 @@ impl NodeService for NodeRpc {
         self.leadership.check()?;
         let node = gate::node()?;
         let response = self.observer.record(node, request.into_inner());
-        let drives = self.driver.read(move |state| pools::drive_records(state, node)).await.map_err(shutting_down)?;
+        let drives =
+            self.driver.read(move |state| pools::drive_records(state, node)).await.map_err(shutting_down)?;
         Ok(Response::new(v1::ReportResponse { drives, ..response }))
     }
 
@@ -269,6 +270,12 @@ impl NodeService for NodeRpc {
         self.leadership.check()?;
         self.observer.examinations.deliver(gate::node()?, request.into_inner());
         Ok(Response::new(v1::Done {}))
+    }
+
+    async fn report_access(&self, request: Request<v1::AuditRecord>) -> Result<Response<v1::Done>, Status> {
+        self.leadership.check()?;
+        let node = gate::caller().map(|caller| caller.entry.caller).unwrap_or_default();
+        self.driver.recorder.record_for_node(&node, request.into_inner()).map(|()| Response::new(v1::Done {}))
     }
 
     async fn check_api_token(

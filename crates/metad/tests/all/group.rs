@@ -22,6 +22,7 @@ use tonic::transport::{Channel, Endpoint};
 mod access;
 mod addresses;
 mod handover;
+mod roles;
 
 const KEEPALIVE: Duration = Duration::from_secs(20);
 
@@ -39,8 +40,12 @@ async fn start(dir: &Path, id: u64) -> TestMetad {
 }
 
 async fn start_at(dir: &Path, id: u64, ip: &str) -> TestMetad {
+    start_configured(dir, id, ip, "").await
+}
+
+async fn start_configured(dir: &Path, id: u64, ip: &str, config: &str) -> TestMetad {
     let text = format!("id = {id}\nstate_dir = 'm{id}'\nadmin_socket = 'm{id}/sock'\naddress = '{ip}:0'\n");
-    let config = Config::parse(&text, &dir.join("metad.toml")).unwrap();
+    let config = Config::parse(&(text + config), &dir.join("metad.toml")).unwrap();
     let host = Host::open(&config).await.unwrap();
     let (address, raft) = (host.address.clone(), Box::new(host.raft()));
     let (stop, stopped) = oneshot::channel();

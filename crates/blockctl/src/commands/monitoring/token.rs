@@ -1,5 +1,6 @@
 //! `blockctl token`: the tokens for the dashboard, the HTTP API and the metrics pages.
 
+use crate::commands::user::{describe_role, join_role, split_role};
 use crate::context::Context;
 use crate::error::Result;
 use crate::output::{Format, Output, now_ms, table, text_if};
@@ -47,15 +48,20 @@ impl Command {
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "token create ann --role admin --ttl 90d",
+    "token create ci --role operator --project lab",
     "token create prometheus > /etc/prometheus/blockd.token",
 ))]
 pub struct Create {
     /// Name of the token. The event log shows it as the author of changes.
     name: String,
-    /// The token's role: `read-only` can view everything and scrape metrics, and `admin` can also make changes,
-    /// such as deleting volumes.
-    #[arg(long, value_parser = ["admin", "read-only"], default_value = "read-only")]
+    /// The token's role: `viewer` (or `read-only`) reads and scrapes metrics, `operator` also manages volumes and
+    /// snapshots, and `admin` does everything.
+    #[arg(long, value_parser = ["admin", "operator", "viewer", "read-only"], default_value = "viewer")]
     role: String,
+    /// Confine the role to the volumes of this project. Such a token works with the HTTP API, but not with the dashboard
+    /// or the metrics pages.
+    #[arg(long, value_name = "PROJECT")]
+    project: Option<String>,
     /// Time after which the token expires [default: never]
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     ttl: Option<Duration>,
@@ -66,8 +72,9 @@ pub struct Create {
 
 impl Create {
     async fn run(self, context: &Context) -> Result<Output> {
-        let Create { name, role, ttl, replace } = self;
-        let change = context.change(&format!("create token {name} with role {role}"))?;
+        let Create { name, role, project, ttl, replace } = self;
+        let role = join_role(&role, project.as_deref())?;
+        let change = context.change(&format!("create token {name} with role {}", describe_role(&role)))?;
         let secret = pki::generate_api_token();
         let hash = pki::api_token_hash(&secret).expect("a generated token is well-formed").0.to_vec();
         let ttl_ms = ttl.map(values::millis);
@@ -78,7 +85,7 @@ impl Create {
         };
         if context.format == Format::Table {
             let until = token.expires_ms.map(|expires| format!(", valid until {}", format_date(expires)));
-            let (name, role, until) = (&token.name, &token.role, until.unwrap_or_default());
+            let (name, role, until) = (&token.name, describe_role(&token.role), until.unwrap_or_default());
             eprintln!("Created token {name} with role {role}{until}. Its secret cannot be shown again.");
         }
         let mut json = to_json(&token);
@@ -92,9 +99,10 @@ fn has_expired(token: &v1::ApiToken) -> bool {
 }
 
 fn to_json(token: &v1::ApiToken) -> Value {
+    let (role, project) = split_role(&token.role);
     json!({
-        "name": token.name, "role": token.role, "created_ms": token.created_ms, "expires_ms": token.expires_ms,
-        "expired": has_expired(token),
+        "name": token.name, "role": role, "project": project, "created_ms": token.created_ms,
+        "expires_ms": token.expires_ms, "expired": has_expired(token),
     })
 }
 
@@ -104,7 +112,7 @@ async fn list(context: &Context) -> Result<Output> {
     let rows = tokens.into_iter().map(|token| {
         let expires = token.expires_ms.map_or_else(|| "never".into(), format_date);
         let expires = expires + &text_if(has_expired(&token), " (expired)");
-        [token.name, token.role, format_date(token.created_ms), expires]
+        [token.name, describe_role(&token.role), format_date(token.created_ms), expires]
     });
     Ok(Output::new("token.list/1", json, table(&["NAME", "ROLE", "CREATED", "EXPIRES"], rows)))
 }

@@ -64,7 +64,8 @@ impl Nbd {
         if conn.grant.is_some() {
             return Ok(());
         }
-        let record = audit_record(&conn.client, export).map(|record| record.denied("no grant, or no such volume"));
+        let record =
+            audit_record(&conn.client, export).map(|record| record.denied("no grant, or no such volume"));
         cx.hub.to_control.extend(record.map(|record| ToControl::Audit(Box::new(record))));
         Err(refusal(&cx.hub.node, &conn.client, export))
     }
@@ -72,7 +73,8 @@ impl Nbd {
     /// Reports for the audit log that a client has opened its export, if it is a remote one.
     pub(super) fn audit_open(&self, cx: &mut Context, id: ConnId, read_only: bool) {
         if let Some(conn) = self.connections.get(&id)
-            && let Some(record) = conn.export.and_then(|export| audit_record(&conn.client, cx.hub.name(export)?))
+            && let Some(record) =
+                conn.export.and_then(|export| audit_record(&conn.client, cx.hub.name(export)?))
         {
             let read_only = read_only || conn.grant.as_ref().is_some_and(|grant| grant.read_only);
             let detail = if read_only { "read-only" } else { "read-write" }.into();

@@ -115,6 +115,20 @@ pub(super) fn privileges(state: &MetaState, request: &AdminRequest) -> impl Iter
     uses_force.then_some(FORCE).into_iter().chain(other)
 }
 
+/// Returns false for a `SetVolume` call, unless it changes only the I/O limits of a volume that the caller `owns`.
+pub(super) fn is_provisioning(request: &AdminRequest, owns: impl Fn(&str) -> bool) -> bool {
+    let is_io_limit = |key: &Property| matches!(key, Property::Iops | Property::Throughput | Property::Burst);
+    match request {
+        AdminRequest::VolumeSet { .. } => false,
+        AdminRequest::Catalog(CatalogRequest::Configure { name, change, config }) => {
+            let is_rest_kept =
+                *change == Default::default() && config.labels.is_empty() && config.remove_labels.is_empty();
+            is_rest_kept && config.properties.keys().all(is_io_limit) && owns(name)
+        }
+        _ => true,
+    }
+}
+
 /// Returns the name of the volume in the trash that `word` denotes.
 pub(super) fn trashed_name<'a>(state: &'a MetaState, word: &str) -> Option<&'a str> {
     Some(&state.trash()[&state.find_trashed(word).ok()?].volume.name)

@@ -5,6 +5,7 @@
 //! between. A kind of request that [`objects`] does not list is denied to every confined caller.
 
 mod demands;
+mod describe;
 
 use crate::access::AccessRefusal;
 use crate::api::admin::{AdminRequest, AdminResponse};
@@ -13,7 +14,7 @@ use crate::api::view::{ClusterView, JobView};
 use crate::leader::service::Caller;
 use crate::state::MetaState;
 use crate::state::catalog::{DefinitionView, Owner};
-use demands::{Object, objects, privileges, trashed_name, volume_of};
+use demands::{Object, is_provisioning, objects, privileges, trashed_name, volume_of};
 use proto::names::project_of;
 use proto::{JobId, RequestId};
 use roles::{Principal, Rights, Role};
@@ -54,6 +55,9 @@ impl<'a> Scope<'a> {
         objects.iter().try_for_each(|object| self.check_project(state, object))?;
         if let Some(action) = privileges(state, request).find(|action| !self.rights.allow(action)) {
             return Err(self.forbid(action));
+        }
+        if self.rights.role == Role::Provisioner && !is_provisioning(request, |name| self.sees(state, name)) {
+            return Err(self.forbid("set anything but iops, throughput and burst of its own volumes"));
         }
         objects.iter().try_for_each(|object| match *object {
             Object::Volume(name) if !self.sees(state, name) => {

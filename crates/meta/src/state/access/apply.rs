@@ -259,6 +259,7 @@ impl MetaState {
             | Op::NodeBuild { .. }
             | Op::DriveAdd { .. }
             | Op::Access(_)
+            | Op::AuditAppend(_)
             | Op::Catalog(_)
             | Op::Provision { .. } => {
                 return None;

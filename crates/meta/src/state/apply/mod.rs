@@ -50,6 +50,11 @@ impl MetaState {
                 Response::Admin(self.dispatch_provisioning(at, *volume, action))
             }
             Op::Pools(op) => Response::Admin(self.dispatch_pools(at, op)),
+            Op::Audited { op, .. } => self.dispatch_op(at, op),
+            Op::AuditAppend(entry) => {
+                self.append_audit(audit::Entry::clone(entry));
+                Response::Admin(Ok(AdminResponse::Done))
+            }
             Op::Tick => Response::Internal(true),
             Op::NodeBuild { node, build } => Response::Admin(self.apply_node_build(*node, build)),
             Op::LevelRaise { to } => Response::Internal(self.apply_level_raise(at, *to)),

@@ -76,6 +76,7 @@ impl MetaState {
             t.until_uptime_ms = uptime_ms.saturating_add(t.until_ms.saturating_sub(t.trashed_ms));
         }
         self.log_event(at_ms, EventKind::MetadataRestored { lineage: self.header.lineage });
+        self.audit_restore(at_ms);
         self.clear_dirty();
         self.changelog = ChangeLog::starting_at(self.header.applied);
         self.rebuild_index().expect("the state was consistent and all running work was aborted");

@@ -7,7 +7,7 @@ use pki::{Authority, Identity, Subject};
 use proto::control::MetaRequest;
 use proto::{NodeId, ProcessNumber};
 
-async fn create_user(metad: &TestMetad, name: &str, role: &str) -> Tls {
+pub async fn create_user(metad: &TestMetad, name: &str, role: &str) -> Tls {
     let key = Key::generate().unwrap();
     let request = v1::CreateUserRequest {
         name: name.into(),

@@ -4,6 +4,7 @@ mod capture;
 mod floods;
 mod forgery;
 mod remote_nbd;
+mod roles;
 
 use anyhow::Result;
 use client::nbd_client::{Client, Settings};

@@ -3,7 +3,7 @@
 mod api;
 mod browser;
 mod doctor;
-mod http;
+pub mod http;
 mod node;
 mod prometheus;
 mod rules;

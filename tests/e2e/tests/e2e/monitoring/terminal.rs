@@ -117,7 +117,7 @@ fn check_tokens(cluster: &Cluster) -> Result<()> {
     cluster.ctl("--dry-run token revoke scraper")?;
     let listed = cluster.json("token list")?;
     assert_eq!(listed.strings("tokens", "name")?, ["dev", "scraper"]);
-    assert_eq!(listed.strings("tokens", "role")?, ["admin", "read-only"]);
+    assert_eq!(listed.strings("tokens", "role")?, ["admin", "viewer"]);
 
     let token = |command| -> Result<String> { Ok(cluster.json(command)?.string("dashboard_token")?.into()) };
     let first = token("dev status")?;

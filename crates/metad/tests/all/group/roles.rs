@@ -1,0 +1,381 @@
+//! Makes every gRPC call with every role, in and out of its project. The expectations are written out here and do not
+//! use the table of roles, so that a mistake there fails the test.
+
+use super::access::create_user;
+use super::*;
+use api::tokens::{ADDRESS_HEADER, CALLER_HEADER};
+use prost::Message;
+use std::collections::BTreeSet;
+use tower::ServiceExt;
+
+const ROOT: &str = "root";
+const ADMINS: &str = "root admin";
+const CLUSTER_OPERATORS: &str = "root admin operator";
+const CLUSTER_VIEWERS: &str = "root admin operator viewer";
+const ALL_ADMINS: &str = "root admin admin:lab";
+const OPERATORS: &str = "root admin operator admin:lab operator:lab";
+const CREATORS: &str = "root admin operator admin:lab operator:lab provisioner provisioner:lab";
+const VIEWERS: &str = "root admin operator viewer admin:lab operator:lab viewer:lab";
+const READERS: &str =
+    "root admin operator viewer admin:lab operator:lab viewer:lab provisioner provisioner:lab";
+
+/// The calls that name no object of a project, with their callers.
+const PLAIN_CALLS: &[(&str, &str)] = &[
+    (READERS, "Metad DescribeStorage ListVolumes"),
+    (
+        VIEWERS,
+        "Status GetConfig ListNodes ShowNode ListTrash ListPolicies ListJobs ListProjects ListClasses ListPools",
+    ),
+    (CLUSTER_VIEWERS, "ListEvents Sample ListMetads ListVersions CheckStop ListDrives ShowDrive ListOrphans"),
+    // A job that does not exist is in no project. The end-to-end test has one that does.
+    (CLUSTER_VIEWERS, "ShowJob"),
+    (CLUSTER_OPERATORS, "CancelJob CreatePolicy DeletePolicy"),
+    (ADMINS, "SetConfig Examine SetWebhook ShowWebhook ListAudit DeleteProject SetClass DeleteClass"),
+    (
+        ADMINS,
+        "AddMetad SetMetadAddresses RemoveMetad AddNode DrainNode RemoveNode ReadmitNode RevokeNode SetMaintenance",
+    ),
+    (ADMINS, "AddDrive DrainDrive RemoveDrive Balance AssignDrives DeletePool SetDriveMedia"),
+    (
+        ADMINS,
+        "Backup AdoptVolume DiscardFound LoseDrive Token CancelTokens RotateCa GrantVolume RevokeVolume",
+    ),
+    (ADMINS, "CreateUser ListUsers DeleteUser CreateApiToken ListApiTokens RevokeApiToken CheckApiToken"),
+    ("anyone", "EnrollmentService/Enroll"),
+    ("node", "EnrollmentService/Renew NodeService/Register NodeService/RemovedDrives NodeService/Call"),
+    ("node", "NodeService/Report NodeService/Examinations NodeService/Examined NodeService/CheckApiToken"),
+    ("node", "NodeService/ReportAccess"),
+    ("metad", "RecordAudit RaftService/Append RaftService/Vote RaftService/Probe RaftService/Readdress"),
+    ("metad", "RaftService/Snapshot"),
+    (
+        ROOT,
+        "LocalService/Init LocalService/Join LocalService/Restore LocalService/RecoverFromDrives LocalService/Metad",
+    ),
+    (ROOT, "BlockdAdmin/Status BlockdAdmin/AddDrive BlockdAdmin/Sessions BlockdAdmin/Shutdown"),
+    (ROOT, "BlockdDevices/AttachVhostUser BlockdDevices/DetachVhostUser BlockdDevices/ListVhostUser"),
+    (ROOT, "BlockdDevices/OpenMapping BlockdDevices/ServeUblk BlockdDevices/CloseMapping"),
+];
+
+/// A call, its callers and its encoded request.
+type Case = (&'static str, &'static str, Vec<u8>);
+
+macro_rules! cases {
+    ($($call:ident $callers:ident $message:ident { $($field:ident: $value:expr),* })*) => {
+        vec![$((stringify!($call), $callers, {
+            let mut request = v1::$message::default();
+            $(request.$field = $value.into();)*
+            request.encode_to_vec()
+        })),*]
+    };
+}
+
+fn pairs(pair: &str) -> std::collections::HashMap<String, String> {
+    pair.split_once('=').map(|(key, value)| (key.into(), value.into())).into_iter().collect()
+}
+
+fn config(pair: &str) -> v1::VolumeConfig {
+    v1::VolumeConfig { properties: pairs(pair), ..Default::default() }
+}
+
+/// The calls that name `volume`. Where a call has two names, the other is always in project `lab`.
+#[rustfmt::skip]
+fn volume_calls(volume: &str) -> Vec<Case> {
+    let of = |volume: &str| v1::SnapshotName { volume: volume.into(), snapshot: "s".into() };
+    let id = [1; 16];
+    cases! {
+        ShowVolume READERS ShowVolumeRequest { name: volume }
+        WaitVolume READERS WaitVolumeRequest { name: volume, state: "ready" }
+        ListSnapshots READERS ListSnapshotsRequest { volume: volume }
+        ShowSnapshot READERS ShowSnapshotRequest { name: of(volume) }
+        MeasureVolume VIEWERS MeasureVolumeRequest { name: volume, request_id: id }
+        GetProperties VIEWERS GetPropertiesRequest { name: volume }
+        CreateVolume CREATORS CreateVolumeRequest { name: volume }
+        CloneVolume CREATORS CloneVolumeRequest { source: volume, name: "lab/w", request_id: id }
+        CloneVolume CREATORS CloneVolumeRequest { source: "lab/w", name: volume, request_id: id }
+        ResizeVolume CREATORS ResizeVolumeRequest { name: volume }
+        ResizeVolume CREATORS ResizeVolumeRequest { name: volume, relative: true }
+        CreateSnapshots CREATORS CreateSnapshotsRequest { names: [of("lab/w"), of(volume)], request_id: id }
+        PublishVolume CREATORS PublishVolumeRequest { name: volume }
+        UnpublishVolume CREATORS UnpublishVolumeRequest { name: volume }
+        ClaimVolume CREATORS ClaimVolumeRequest { name: volume }
+        RetireVolume CREATORS RetireVolumeRequest { name: volume }
+        ReleaseSnapshot CREATORS ReleaseSnapshotRequest { volume: volume }
+        ResizeVolume OPERATORS ResizeVolumeRequest { name: volume, shrink: true }
+        CreateSnapshots OPERATORS CreateSnapshotsRequest { names: [of(volume)], protect_until_ms: 1_u64, request_id: id }
+        RenameVolume OPERATORS RenameVolumeRequest { name: volume, to: format!("{volume}2") }
+        SetVolume OPERATORS SetVolumeRequest { name: volume, copies: 2_u32 }
+        SetVolume OPERATORS SetVolumeRequest { name: volume, config: config("expires_after=1d") }
+        DeleteVolume OPERATORS DeleteVolumeRequest { name: volume }
+        RestoreVolume OPERATORS RestoreVolumeRequest { name: volume }
+        RestoreVolume OPERATORS RestoreVolumeRequest { name: "lab/w", to: volume }
+        RollbackVolume OPERATORS RollbackVolumeRequest { name: of(volume), request_id: id }
+        FlattenVolume OPERATORS FlattenVolumeRequest { name: volume }
+        VerifyVolume OPERATORS VerifyVolumeRequest { name: volume, request_id: id }
+        MigrateVolume OPERATORS MigrateVolumeRequest { name: volume }
+        ReconnectVolume OPERATORS ReconnectVolumeRequest { name: volume }
+        MoveVolume OPERATORS MoveVolumeRequest { name: volume }
+        AttachPolicy OPERATORS AttachPolicyRequest { volume: volume }
+        AttachPolicy OPERATORS AttachPolicyRequest { volume: volume, detach: true }
+        RenameSnapshot OPERATORS RenameSnapshotRequest { name: of(volume) }
+        DeleteSnapshot OPERATORS DeleteSnapshotRequest { name: of(volume) }
+        ProtectSnapshot OPERATORS ProtectSnapshotRequest { name: of(volume) }
+        LabelSnapshot OPERATORS LabelSnapshotRequest { name: of(volume) }
+        PurgeVolume ALL_ADMINS PurgeVolumeRequest { name: volume }
+        AcceptLoss ALL_ADMINS AcceptLossRequest { name: volume }
+        PlanAcceptStale ALL_ADMINS PlanAcceptStaleRequest { name: volume }
+        AcceptStale ALL_ADMINS AcceptStaleRequest { name: volume }
+        SetQuota ALL_ADMINS SetQuotaRequest { name: volume }
+        DeleteVolume ALL_ADMINS DeleteVolumeRequest { name: volume, now: true }
+        DeleteVolume ALL_ADMINS DeleteVolumeRequest { name: volume, force: "x" }
+        MigrateVolume ALL_ADMINS MigrateVolumeRequest { name: volume, force: "x" }
+        ProtectSnapshot ALL_ADMINS ProtectSnapshotRequest { name: of(volume), force: "x" }
+        ResizeVolume ALL_ADMINS ResizeVolumeRequest { name: volume, shrink: true, discard: true }
+        RollbackVolume ALL_ADMINS RollbackVolumeRequest { name: of(volume), no_safety_snapshot: true, request_id: id }
+    }
+}
+
+/// The calls that would lift the limits of project `lab`, whose class is `standard`, and some that would not.
+#[rustfmt::skip]
+fn limit_calls() -> Vec<Case> {
+    let (id, replace) = ([1; 16], v1::WriteMode::Replace);
+    cases! {
+        SetProject ALL_ADMINS SetDefinitionRequest { name: "lab", properties: pairs("copies=2") }
+        SetProject ADMINS SetDefinitionRequest { name: "lab2", properties: pairs("copies=2") }
+        SetProject ADMINS SetDefinitionRequest { name: "lab", mode: replace }
+        SetProject ADMINS SetDefinitionRequest { name: "lab", properties: pairs("quota=inherit") }
+        SetProject ADMINS SetDefinitionRequest { name: "lab", properties: pairs("iops=none") }
+        SetProject ADMINS SetDefinitionRequest { name: "lab", properties: pairs("class=none") }
+        CreateVolume CREATORS CreateVolumeRequest { name: "lab/v", config: config("class=standard") }
+        CreateVolume ADMINS CreateVolumeRequest { name: "lab/v", config: config("class=high-performance") }
+        CreateVolume ADMINS CreateVolumeRequest { name: "lab/v", config: config("iops=none") }
+        CloneVolume ADMINS CloneVolumeRequest { source: "lab/w", name: "lab/v", config: config("burst=1h"), request_id: id }
+        SetVolume ADMINS SetVolumeRequest { name: "lab/v", config: config("throughput=1GB/s") }
+        SetVolume CLUSTER_OPERATORS SetVolumeRequest { name: "v", config: config("throughput=1GB/s") }
+        RenameVolume ADMINS RenameVolumeRequest { name: "lab/v", to: "v" }
+        RenameVolume ADMINS RenameVolumeRequest { name: "lab2/v", to: "lab/v" }
+    }
+}
+
+/// Returns all cases, and checks that they cover exactly the calls in the `.proto` files.
+fn all_cases() -> Vec<(&'static str, String, Vec<u8>)> {
+    let plain =
+        PLAIN_CALLS.iter().flat_map(|(callers, calls)| calls.split(' ').map(|call| (call, *callers, vec![])));
+    let watch =
+        ("NodeService/Watch", "node", v1::WatchRequest { node: 1, ..Default::default() }.encode_to_vec());
+    let inside = plain.chain([watch]).chain(volume_calls("lab/v")).chain(limit_calls());
+    let mut cases =
+        Vec::from_iter(inside.map(|(call, callers, request)| (call, callers.to_owned(), request)));
+    for (call, callers, request) in ["lab2/v", "lab"].into_iter().flat_map(volume_calls) {
+        let unconfined = callers.split(' ').filter(|caller| !caller.contains(':'));
+        cases.push((call, Vec::from_iter(unconfined).join(" "), request));
+    }
+
+    let (mut defined, mut service) = (BTreeSet::new(), String::new());
+    for file in std::fs::read_dir("../api/proto/blockd").unwrap() {
+        for line in std::fs::read_to_string(file.unwrap().path()).unwrap().lines() {
+            match Vec::from_iter(line.trim().split([' ', '(']))[..] {
+                ["service", name, ..] => service = name.into(),
+                ["rpc", name, ..] => {
+                    drop(defined.insert(format!("{service}/{name}").replace("ClusterService/", "")))
+                }
+                _ => {}
+            }
+        }
+    }
+    let known = BTreeSet::from_iter(cases.iter().map(|(call, ..)| (*call).to_owned()));
+    assert_eq!(
+        Vec::from_iter(defined.symmetric_difference(&known)),
+        [""; 0],
+        "this test must know every call"
+    );
+    let listed = BTreeSet::from_iter(
+        ::roles::table::actions().filter(|action| !action.contains(' ')).map(String::from),
+    );
+    assert_eq!(
+        Vec::from_iter(defined.symmetric_difference(&listed)),
+        [""; 0],
+        "the table must list every call"
+    );
+    cases
+}
+
+/// Makes a call as a dry run, and returns its status if it fails.
+async fn send(channel: &Channel, token: Option<&str>, call: &str, message: &[u8]) -> Option<tonic::Status> {
+    let path = format!("/blockd.v1.{}{call}", if call.contains('/') { "" } else { "ClusterService/" });
+    let frame = [&[0][..], &u32::try_from(message.len()).unwrap().to_be_bytes(), message].concat();
+    // metad closes the connections of clients that are not members after some seconds.
+    for _ in 0..5 {
+        let request = axum::http::Request::post(&path).header("content-type", "application/grpc");
+        let request = token.into_iter().fold(request, |request, name| request.header(CALLER_HEADER, name));
+        let body = tonic::body::Body::new(axum::body::Body::from(frame.clone()));
+        let request = request.header(api::dry_run::HEADER, "1").body(body).unwrap();
+        if let Ok(response) = channel.clone().oneshot(request).await {
+            return tonic::Status::from_header_map(response.headers());
+        }
+    }
+    panic!("cannot send {call}");
+}
+
+async fn walk(caller: &str, channel: &Channel, token: Option<&str>) {
+    for (call, callers, request) in all_cases() {
+        let status = send(channel, token, call, &request).await;
+        let code = status.as_ref().and_then(api::error::detail).map_or(0, |detail| detail.code);
+        let is_expected = callers == "anyone" || callers.split(' ').any(|admitted| admitted == caller);
+        let request = String::from_utf8_lossy(&request);
+        assert_eq!(
+            !(2100..=2102).contains(&code),
+            is_expected,
+            "{caller} calls {call} {request:?}: {status:?}"
+        );
+    }
+}
+
+async fn start_with_projects(dir: &Path, config: &str) -> TestMetad {
+    let m1 = start_configured(dir, 1, "127.0.0.1", config).await;
+    m1.init_alone().await;
+    let level = async || m1.local().list_versions(v1::ListVersionsRequest {}).await.unwrap().get_ref().level;
+    wait_until("the cluster to get its feature level", async || level().await > 1).await;
+    for name in ["lab", "lab2"] {
+        create_project(&m1, name).await;
+    }
+    m1
+}
+
+async fn create_project(metad: &TestMetad, name: &str) {
+    let (name, mode, properties) = (name.into(), v1::WriteMode::Create.into(), pairs("class=standard"));
+    metad
+        .local()
+        .set_project(v1::SetDefinitionRequest { name, mode, properties, request_id: vec![] })
+        .await
+        .unwrap();
+}
+
+/// Returns the token's name.
+async fn create_token(metad: &TestMetad, role: &str) -> String {
+    let (name, hash) = (role.replace(':', "-"), ::audit::hash(&[role]).to_vec());
+    let request = v1::CreateApiTokenRequest { name, role: role.into(), hash, ..Default::default() };
+    metad.local().create_api_token(request).await.unwrap().into_inner().name
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_call_admits_exactly_its_roles_within_their_project() {
+    let dir = tempfile::tempdir().unwrap();
+    let (m1, standby) = (start_with_projects(dir.path(), "").await, start(dir.path(), 2).await);
+    standby.join(&m1).await;
+    let anonymous = Security::Joining(m1.tls().credential().authorities()[0].fingerprint());
+    walk("anonymous", &api::tls::channel(&m1.address, anonymous, KEEPALIVE).unwrap(), None).await;
+    walk("root", &m1.socket(), None).await;
+    for role in READERS.split(' ').skip(1).chain(["nbd"]) {
+        walk(role, &m1.channel(&create_user(&m1, &role.replace(':', "-"), role).await), None).await;
+    }
+    for role in VIEWERS.split(' ').skip(1) {
+        walk(role, &m1.socket(), Some(&create_token(&m1, role).await)).await;
+    }
+    // A standby has no metadata, so the leader must apply the token's rights.
+    for token in ["viewer", "unknown", "", "\u{fc}"] {
+        for metad in [&m1, &standby] {
+            let status = send(&metad.socket(), Some(token), "ListUsers", &[]).await.unwrap();
+            assert_eq!(status.code(), tonic::Code::PermissionDenied, "{token}: {status:?}");
+        }
+    }
+    assert!(send(&standby.socket(), Some("admin"), "ListUsers", &[]).await.is_none());
+    let unlisted = send(&m1.socket(), None, "FormatEverything", &[]).await.unwrap();
+    assert_eq!(unlisted.message(), "unknown call FormatEverything");
+    // This comes last, because `Examine` would wait for the node.
+    walk("node", &m1.channel(&enroll_node(&m1, "a").await), None).await;
+    m1.stop().await;
+    standby.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rights_are_not_gained_through_request_ids_or_a_new_project_of_the_same_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let m1 = start_with_projects(dir.path(), "").await;
+    let mut bob = ClusterServiceClient::new(m1.channel(&create_user(&m1, "bob", "admin:lab").await));
+    let token = create_token(&m1, "admin:lab").await;
+    // `init_alone` has used this ID with success.
+    let delete =
+        v1::DeleteVolumeRequest { name: "lab/v".into(), request_id: vec![9; 16], ..Default::default() };
+    assert_eq!(code(bob.delete_volume(delete).await), 1007);
+    let projects = bob.list_projects(v1::ListDefinitionsRequest {}).await.unwrap().into_inner().definitions;
+    assert_eq!(Vec::from_iter(projects.iter().map(|project| &project.name)), ["lab"]);
+
+    m1.local()
+        .delete_project(v1::DeleteDefinitionRequest { name: "lab".into(), request_id: vec![] })
+        .await
+        .unwrap();
+    let early = v1::CreateApiTokenRequest {
+        name: "t".into(),
+        role: "viewer:lab".into(),
+        hash: vec![0; 32],
+        ..Default::default()
+    };
+    assert_eq!(code(m1.local().create_api_token(early).await), 1007);
+    create_project(&m1, "lab").await;
+    assert_eq!(code(bob.list_volumes(v1::ListVolumesRequest::default()).await), 2102);
+    assert_eq!(code(send(&m1.socket(), Some(&token), "ListVolumes", &[]).await.map_or(Ok(()), Err)), 2102);
+    m1.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn changes_and_denials_are_recorded_through_any_metad_and_copied_to_a_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = "audit_file = 'audit.jsonl'\n";
+    let (m1, standby) = (start_with_projects(dir.path(), config).await, start(dir.path(), 2).await);
+    standby.join(&m1).await;
+    let token = create_token(&m1, "admin").await;
+    let mut request = tonic::Request::new(v1::SetWebhookRequest {
+        url: "http://127.0.0.1:1/secret".into(),
+        request_id: vec![],
+    });
+    request.metadata_mut().insert(CALLER_HEADER, token.parse().unwrap());
+    request.metadata_mut().insert(ADDRESS_HEADER, "192.0.2.7".parse().unwrap());
+    standby.local().set_webhook(request).await.unwrap();
+    // A user cannot choose the address or the name in its records.
+    let mut request =
+        tonic::Request::new(v1::DeleteUserRequest { name: "nobody".into(), request_id: vec![] });
+    request.metadata_mut().insert(ADDRESS_HEADER, "192.0.2.7".parse().unwrap());
+    request.metadata_mut().insert("blockd-caller", "root".parse().unwrap());
+    let mut ann = ClusterServiceClient::new(m1.channel(&create_user(&m1, "ann", "admin").await));
+    assert_eq!(code(ann.delete_user(request).await), 1007);
+    let anonymous = Security::Joining(m1.tls().credential().authorities()[0].fingerprint());
+    for (metad, call, count) in [(&m1, "Token", 100), (&standby, "Backup", 1)] {
+        let channel = api::tls::channel(&metad.address, anonymous.clone(), KEEPALIVE).unwrap();
+        for _ in 0..count {
+            send(&channel, None, call, &[]).await.unwrap();
+        }
+    }
+
+    let list = async |metad: &TestMetad| {
+        metad.local().list_audit(v1::ListAuditRequest::default()).await.unwrap().into_inner()
+    };
+    let denials = |log: &v1::AuditLog| log.records.iter().filter(|record| record.result == "denied").count();
+    wait_until("the denials", async || denials(&list(&m1).await) == 21).await;
+    let log = list(&m1).await;
+    assert!(log.suppressed >= 80, "{}", log.suppressed);
+    let line =
+        |r: &v1::AuditRecord| format!("{} {} {} {} {}", r.caller, r.address, r.action, r.object, r.result);
+    let lines = Vec::from_iter(log.records.iter().map(line));
+    for expected in [
+        "anonymous 127.0.0.1 EnrollmentService/Enroll m2 ok",
+        "token/admin@m2 192.0.2.7 SetWebhook  ok",
+        "user/ann 127.0.0.1 DeleteUser user/nobody E1007",
+        "anonymous 127.0.0.1 Backup  denied",
+    ] {
+        assert!(lines.iter().any(|line| line == expected), "{expected} is not in {lines:#?}");
+    }
+
+    let file = || std::fs::read_to_string(dir.path().join("audit.jsonl")).unwrap_or_default();
+    wait_until("the copy", async || file().lines().count() == log.records.len()).await;
+    m1.stop().await;
+    let m1 = start_configured(dir.path(), 1, "127.0.0.1", config).await;
+    wait_until("a leader", async || m1.local().cancel_tokens(v1::CancelTokensRequest {}).await.is_ok()).await;
+    wait_until("the copy to continue", async || file().contains("CancelTokens") && file().ends_with('\n'))
+        .await;
+    let mut verifier = ::audit::Verifier::default();
+    file().lines().try_for_each(|line| verifier.push(&::audit::Record::from_json(line).unwrap())).unwrap();
+    verifier.finish(&list(&m1).await.head.parse().unwrap()).unwrap();
+    assert!(!file().contains("secret"));
+    m1.stop().await;
+    standby.stop().await;
+}
