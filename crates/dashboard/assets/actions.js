@@ -7,9 +7,16 @@ import * as format from './format.js';
 
 const UNITS = { MiB: 2 ** 20, GiB: 2 ** 30, TiB: 2 ** 40 };
 
+const NAME = '[A-Za-z0-9_][A-Za-z0-9_.\\-]*';
+
 function nameField(label, value) {
-  const input = textInput('name', { value, maxlength: 128, pattern: '[A-Za-z0-9_][A-Za-z0-9_.\\-]*' });
+  const input = textInput('name', { value, maxlength: 128, pattern: NAME });
   return field(label, input, 'Letters, digits, hyphens, underscores and dots.');
+}
+
+function volumeNameField(label, value) {
+  const input = textInput('name', { value, maxlength: 128, pattern: `(${NAME}\\/)?${NAME}` });
+  return field(label, input, 'Letters, digits, hyphens, underscores and dots. In a project, use PROJECT/NAME.');
 }
 
 function sizeField(label, bytes) {
@@ -41,7 +48,7 @@ export function createVolume() {
   openDialog({
     title: 'Create volume',
     text: 'A volume takes space only for the data that is written to it.',
-    fields: [nameField('Name'), sizeField('Size', 32 * UNITS.GiB), field('Copies', select('copies', copies, ''))],
+    fields: [volumeNameField('Name'), sizeField('Size', 32 * UNITS.GiB), field('Copies', select('copies', copies, ''))],
     submit: 'Create',
     async run(values) {
       await request('POST', '/volumes', {
@@ -86,7 +93,7 @@ export function cloneVolume({ volume, snapshot }) {
   openDialog({
     title: `Clone ${snapshot ? `${volume}@${snapshot}` : volume}`,
     text: 'A clone is a new, writable volume. It shares all unchanged data with its source.',
-    fields: [nameField('Name of the clone', `${volume}-clone`)],
+    fields: [volumeNameField('Name of the clone', `${volume}-clone`)],
     submit: 'Clone',
     async run({ name }) {
       await request('POST', path`/volumes/${volume}/clone`, { name, snapshot });
@@ -146,7 +153,7 @@ export function restoreVolume(volume) {
   openDialog({
     title: `Restore ${volume.name}`,
     text: 'The volume returns with its data and its snapshots.',
-    fields: [nameField('Name', volume.name)],
+    fields: [volumeNameField('Name', volume.name)],
     submit: 'Restore',
     async run({ name }) {
       await request('POST', path`/trash/${volume.id}/restore`, { name });

@@ -58,7 +58,8 @@ function navigate() {
   const module = PAGES.get(name ? `${kind}/` : kind) ?? overview;
   const section = module === overview ? 'overview' : module === nodes ? 'nodes' : kind;
   current?.page.close?.();
-  const page = module.open({ kind, name, parameters: new URLSearchParams(search), reload });
+  // The slash after a project is the only character of a name that needs escaping.
+  const page = module.open({ kind, name: name?.replace(/%2F/i, '/'), parameters: new URLSearchParams(search), reload });
   current = { section, address: address(), page };
   reload();
   scrollTo(0, 0);
