@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 /// The crates whose state machines the simulator runs. They must not do I/O, read clocks or draw randomness.
 const PURE_CRATES: &[&str] =
-    &["proto", "store", "volume", "nbd", "node", "meta", "oracle", "schedule", "stream"];
+    &["proto", "store", "volume", "nbd", "node", "meta", "oracle", "schedule", "stream", "roles", "audit"];
 /// Crates that would give a pure crate the means to do so.
 const IMPURE_CRATES: &[&str] =
     &["libc", "io-uring", "tokio", "mio", "rustix", "nix", "rand", "getrandom", "tonic", "redb", "openraft"];
@@ -114,7 +114,8 @@ fn print_summary(verdicts: &[Verdict], total: Duration) {
 
 fn check_purity() -> Result<()> {
     for pure in PURE_CRATES {
-        let tree = format!("tree --edges normal --package {pure}");
+        // On ARM, sha2 uses libc to detect the processor's features.
+        let tree = format!("tree --edges normal --target x86_64-unknown-linux-gnu --package {pure}");
         for line in cargo(&tree).words("--prefix none").run()?.lines() {
             let dependency = line.split_whitespace().next().unwrap_or_default();
             ensure!(
