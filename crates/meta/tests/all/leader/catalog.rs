@@ -1,5 +1,6 @@
 //! Projects, classes, labels, quotas and expiry.
 
+use super::pools::fleet;
 use crate::common::fleet::*;
 use meta::catalog::{CatalogRequest, Config, Edits, Owner, WriteMode, property};
 use meta::{AdminRequest, AdminResponse, Class, ClassChange};
@@ -90,7 +91,7 @@ impl Fleet {
 
 #[test]
 fn limits_follow_the_class_and_project_but_placement_does_not() {
-    let mut fleet = Fleet::new(3);
+    let mut fleet = fleet(3);
     fleet.define(Owner::Class, "db", "iops=9000 throughput=200MB/s copies=2").unwrap();
     fleet.define(Owner::Project, "lab", "class=db iops=1000").unwrap();
     fleet.create_with("lab/v", 8, "").unwrap();
@@ -120,7 +121,7 @@ fn limits_follow_the_class_and_project_but_placement_does_not() {
 
 #[test]
 fn a_clone_is_configured_like_its_source_only_within_its_project() {
-    let mut fleet = Fleet::new(3);
+    let mut fleet = fleet(3);
     fleet.define(Owner::Project, "a", "copies=1").unwrap();
     fleet.define(Owner::Project, "b", "class=standard copies=3").unwrap();
     fleet.create_with("a/v", 8, "copies=2 iops=70").unwrap();
@@ -133,7 +134,7 @@ fn a_clone_is_configured_like_its_source_only_within_its_project() {
 
 #[test]
 fn no_way_into_a_project_exceeds_its_quota() {
-    let mut fleet = Fleet::new(3);
+    let mut fleet = fleet(3);
     fleet.define(Owner::Project, "p", "quota=20MiB max_volume_size=12MiB").unwrap();
     fleet.define(Owner::Project, "p2", "").unwrap();
     for (name, mib) in [("p/a", 12), ("p/b", 4), ("p2/x", 8), ("outside", 8)] {
@@ -169,7 +170,7 @@ fn no_way_into_a_project_exceeds_its_quota() {
 
 #[test]
 fn overcommit_counts_every_copy_of_every_volume_in_the_pool() {
-    let mut fleet = Fleet::new(3);
+    let mut fleet = fleet(3);
     let drive_mib = fleet.state.drives().values().next().unwrap().capacity / MIB;
     fleet.define(Owner::Project, "p", "overcommit=2%").unwrap();
     fleet.create_with("outside", drive_mib / 100, "").unwrap();
@@ -179,7 +180,7 @@ fn overcommit_counts_every_copy_of_every_volume_in_the_pool() {
 
 #[test]
 fn the_snapshot_limit_counts_what_the_policy_of_the_class_retains() {
-    let mut fleet = Fleet::new(3);
+    let mut fleet = fleet(3);
     let (schedules, retention) = (vec!["daily".into()], Retention { last: 2, ..Retention::default() });
     assert_eq!(fleet.define(Owner::Class, "c", "snapshot_policy=daily"), Err(NOT_FOUND));
     fleet
@@ -199,7 +200,7 @@ fn the_snapshot_limit_counts_what_the_policy_of_the_class_retains() {
 
 #[test]
 fn a_preset_can_be_changed_and_reset_but_not_deleted() {
-    let mut fleet = Fleet::new(3);
+    let mut fleet = fleet(3);
     fleet.create_with("v", 8, "class=standard").unwrap();
     assert_eq!(fleet.undefine(Owner::Class, "standard"), Err(IN_USE));
     fleet.define(Owner::Class, "standard", "iops=11").unwrap();
@@ -210,7 +211,7 @@ fn a_preset_can_be_changed_and_reset_but_not_deleted() {
 
 #[test]
 fn an_expired_volume_goes_to_the_trash_once_it_is_detached_and_stays_restored() {
-    let mut fleet = Fleet::new(3);
+    let mut fleet = fleet(3);
     for name in ["idle", "attached", "extended"] {
         fleet.create_with(name, 8, "class=scratch expires_after=1m").unwrap();
     }

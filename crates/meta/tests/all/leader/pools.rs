@@ -15,7 +15,7 @@ fn second(n: u32) -> DriveId {
 }
 
 /// Creates a cluster at the newest feature level.
-fn fleet(nodes: u32) -> Fleet {
+pub fn fleet(nodes: u32) -> Fleet {
     let mut fleet = Fleet::new(nodes);
     let build = Build::reported("test", 1, 2);
     fleet.admin(AdminRequest::Versions { metads: [(1, Some(build))].into() }).expect("the level rises");
@@ -34,7 +34,12 @@ fn change(fleet: &mut Fleet, op: PoolOp) -> Outcome {
     fleet.admin(AdminRequest::Pools(PoolRequest::Change(op)))
 }
 
-fn assign(fleet: &mut Fleet, pool: &str, drives: impl IntoIterator<Item = DriveId>, keep_data: bool) -> Outcome {
+fn assign(
+    fleet: &mut Fleet,
+    pool: &str,
+    drives: impl IntoIterator<Item = DriveId>,
+    keep_data: bool,
+) -> Outcome {
     let (create, drives) = (!fleet.state.pool_exists(pool), drives.into_iter().collect());
     change(fleet, PoolOp::Assign { pool: pool.into(), create, from: None, drives, keep_data })
 }
@@ -68,12 +73,19 @@ fn code(outcome: Outcome) -> u16 {
 }
 
 fn configurations(fleet: &Fleet) -> impl Iterator<Item = Configuration> {
-    fleet.state.branches().keys().filter_map(|b| fleet.state.chunks(*b)).flat_map(|c| c.iter().map(|(_, c)| c))
+    fleet
+        .state
+        .branches()
+        .keys()
+        .filter_map(|b| fleet.state.chunks(*b))
+        .flat_map(|c| c.iter().map(|(_, c)| c))
 }
 
 /// Returns the fewest zones in which a chunk has in-sync replicas.
 fn fewest_zones(fleet: &Fleet) -> usize {
-    let zones = |c: Configuration| BTreeSet::from_iter(c.in_sync().map(|m| &fleet.state.nodes()[&m.location.node].zone)).len();
+    let zones = |c: Configuration| {
+        BTreeSet::from_iter(c.in_sync().map(|m| &fleet.state.nodes()[&m.location.node].zone)).len()
+    };
     configurations(fleet).map(zones).min().expect("there are chunks")
 }
 
@@ -92,7 +104,8 @@ fn finish(fleet: &mut Fleet, job: JobId, least: usize) {
 /// Returns the pools that hold replicas of the branch, separated by spaces.
 fn pools_of(fleet: &Fleet, branch: BranchId) -> String {
     let state = &fleet.state;
-    let holders = state.drives().keys().filter(|d| state.branches_on(**d).is_some_and(|on| on.contains_key(&branch)));
+    let holders =
+        state.drives().keys().filter(|d| state.branches_on(**d).is_some_and(|on| on.contains_key(&branch)));
     Vec::from_iter(BTreeSet::from_iter(holders.map(|d| state.pool_of(*d)))).join(" ")
 }
 
@@ -202,7 +215,8 @@ fn a_cancelled_move_restores_the_placement_and_moves_nothing_more() {
 #[test]
 fn moves_that_would_not_fit_are_refused() {
     let mut fleet = two_pools(4);
-    let (large, also_large, ballast) = (fleet.ready("v", 16), fleet.ready("w", 16), fleet.ready("ballast", 16));
+    let (large, also_large, ballast) =
+        (fleet.ready("v", 16), fleet.ready("w", 16), fleet.ready("ballast", 16));
     let id = job(move_to(&mut fleet, "ballast", Placement::in_pool("fast")));
     finish(&mut fleet, id, 3);
     fleet.replica_bytes = [(large, 400 << 30), (also_large, 400 << 30), (ballast, 700 << 30)].into();
@@ -211,7 +225,11 @@ fn moves_that_would_not_fit_are_refused() {
     assert_eq!(code(move_to(&mut fleet, "v", Placement::in_pool("absent"))), 1007);
     assert_eq!(code(move_to(&mut fleet, "v", by_zone())), 2734, "no node has a zone");
     job(move_to(&mut fleet, "v", Placement::in_pool("fast")));
-    assert_eq!(code(move_to(&mut fleet, "w", Placement::in_pool("fast"))), 2736, "the space is promised to v");
+    assert_eq!(
+        code(move_to(&mut fleet, "w", Placement::in_pool("fast"))),
+        2736,
+        "the space is promised to v"
+    );
 }
 
 #[test]
@@ -237,7 +255,10 @@ fn a_drive_changes_pools_only_if_its_replicas_can_move_off() {
     fleet.run(Span::secs(10));
     assert!(is_misplaced(&mut fleet));
     assert_eq!(assign(&mut fleet, "bulk", (1..=4).map(drive), true), Ok(AdminResponse::Done));
-    assert_eq!((fleet.show("v").placement.placement, fleet.placements()), (Placement::in_pool("bulk"), placements));
+    assert_eq!(
+        (fleet.show("v").placement.placement, fleet.placements()),
+        (Placement::in_pool("bulk"), placements)
+    );
     assert_eq!(code(fleet.admin(create_request("w", 1 << 20, None, 3))), 2733);
 
     let delete = PoolOp::Delete { pool: "bulk".into() };
@@ -271,7 +292,8 @@ fn copies_never_share_a_zone_even_after_a_zone_is_lost() {
     let branch = fleet.ready("v", 160);
     let mut nodes = Vec::from_iter(1..=6);
     nodes.sort_by_key(|n| std::cmp::Reverse(fleet.replicas_on_node(branch, *n)));
-    let zone_of = |n| ["a", "a", "b", "b", "c", "c"][nodes.iter().position(|other| *other == n).expect("a node")];
+    let zone_of =
+        |n| ["a", "a", "b", "b", "c", "c"][nodes.iter().position(|other| *other == n).expect("a node")];
     set_zones(&mut fleet, &String::from_iter((1..=6).map(zone_of)));
     assert_eq!(fewest_zones(&fleet), 2);
     let id = job(move_to(&mut fleet, "v", by_zone()));
@@ -343,7 +365,8 @@ fn a_change_of_zone_causes_a_warning_and_moves_nothing_by_itself() {
 fn a_drive_registers_with_its_pool_and_media_type_from_level_two_on() {
     let register = |fleet: &mut Fleet, n, pool: Option<&str>| {
         let (node, path, pool) = (NodeId(1), "p".into(), pool.map(String::from));
-        let registration = Registration { node, drive: drive(n), capacity: 1 << 40, path, pool, media: Some(Media::Hdd) };
+        let registration =
+            Registration { node, drive: drive(n), capacity: 1 << 40, path, pool, media: Some(Media::Hdd) };
         change(fleet, PoolOp::Register(registration)).expect("the drive is registered");
     };
     let mut old = Fleet::new(1);
@@ -354,8 +377,13 @@ fn a_drive_registers_with_its_pool_and_media_type_from_level_two_on() {
     let mut fleet = fleet(1);
     register(&mut fleet, 7, Some("bulk"));
     register(&mut fleet, 1, Some("bulk"));
-    assert_eq!([7, 1].map(|n| fleet.state.pool_of(drive(n))), ["bulk", "default"], "a known drive keeps its pool");
-    change(&mut fleet, PoolOp::SetMedia { drive: drive(1), media: Some(Media::Ssd) }).expect("the drive exists");
+    assert_eq!(
+        [7, 1].map(|n| fleet.state.pool_of(drive(n))),
+        ["bulk", "default"],
+        "a known drive keeps its pool"
+    );
+    change(&mut fleet, PoolOp::SetMedia { drive: drive(1), media: Some(Media::Ssd) })
+        .expect("the drive exists");
     register(&mut fleet, 1, None);
     let found = [Media::Ssd, Media::Nvme].map(|media| fleet.state.pool_with_media(media));
     assert_eq!(found, [Some("default".to_owned()), None]);
