@@ -1,7 +1,7 @@
 //! The HTTPS server of the dashboard and the metrics pages.
 //!
 //! A connection is on probation (see [`crate::listener`]) until a handler has authenticated one of its requests and
-//! called [`Client::trust`].
+//! called [`Client::trust`]. Even then its resources are bounded, because a token can be revoked.
 
 use crate::listener::{Connection, Listener};
 use pki::rustls::ServerConfig;
@@ -28,13 +28,13 @@ const STREAMS_MAX: u32 = 32;
 /// The client of a request. The server adds it to each request's extensions.
 #[derive(Clone, Debug, Default)]
 pub struct Client {
-    is_trusted: Arc<AtomicBool>,
+    needs_renewal: Arc<AtomicBool>,
 }
 
 impl Client {
-    /// Lifts the limits on the client's connection, because the client has presented a valid token.
+    /// Renews the lease of the client's connection, because the client has presented a valid token.
     pub fn trust(&self) {
-        self.is_trusted.store(true, Ordering::Relaxed);
+        self.needs_renewal.store(true, Ordering::Relaxed);
     }
 }
 
@@ -107,8 +107,8 @@ struct Stream {
 
 impl Stream {
     fn tls(&mut self) -> Pin<&mut TlsStream<Buffered>> {
-        if self.client.is_trusted.load(Ordering::Relaxed) {
-            self.tls.get_mut().0.get_mut().end_probation();
+        if self.client.needs_renewal.swap(false, Ordering::Relaxed) {
+            self.tls.get_mut().0.get_mut().renew_lease();
         }
         Pin::new(&mut self.tls)
     }

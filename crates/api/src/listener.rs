@@ -2,7 +2,11 @@
 //!
 //! A new connection is *on probation*: it is closed after [`DEADLINE`], or when it has sent [`BYTES_MAX`]. If
 //! more than [`CONNECTIONS_MAX`] are on probation, the address that has the most loses its oldest one. Idle
-//! connections therefore cannot lock a real client out. The server ends the probation once it knows the client.
+//! connections therefore cannot lock a real client out.
+//!
+//! The server ends the probation once it knows that the client is a member of the cluster. Other authenticated clients
+//! only get a *lease*, which each of their requests renews. It has the same kinds of limits, but lasts for [`LEASE`],
+//! and anonymous connections cannot displace it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -19,15 +23,28 @@ use tonic::transport::server::Connected;
 
 /// The lifetime of a connection on probation.
 pub const DEADLINE: Duration = Duration::from_secs(10);
-/// The number of connections on probation that one listener keeps.
+/// The lifetime of a connection after its last authenticated request. It exceeds the usual scrape intervals.
+pub const LEASE: Duration = Duration::from_mins(2);
+/// The number of connections on probation that one listener keeps. It keeps the same number with a lease.
 pub const CONNECTIONS_MAX: usize = 256;
-/// The number of bytes that a client may send on probation.
+/// The number of bytes that a client may send on probation, or between two renewals of its lease.
 pub const BYTES_MAX: usize = 64 << 10;
 /// The pause after `accept` has failed. At the limit of open files, it would fail again at once.
 pub const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The connections on probation, oldest first. Dropping a sender closes its connection.
-type Pool = Arc<Mutex<BTreeMap<u64, (IpAddr, oneshot::Sender<()>)>>>;
+/// A bounded set of connections.
+struct Pool {
+    /// Oldest first. Dropping a sender closes its connection.
+    members: BTreeMap<u64, (IpAddr, oneshot::Sender<()>)>,
+    admitted: u64,
+    limit: usize,
+}
+
+type SharedPool = Arc<Mutex<Pool>>;
+
+fn new_pool(limit: usize) -> SharedPool {
+    Arc::new(Mutex::new(Pool { members: BTreeMap::new(), admitted: 0, limit }))
+}
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -36,22 +53,21 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// Accepts connections and puts them on probation.
 pub struct Listener {
     tcp: TcpListener,
-    pool: Pool,
-    accepted: u64,
-    limit: usize,
+    anonymous: SharedPool,
+    leased: SharedPool,
 }
 
 impl Listener {
     /// Wraps a bound listener.
     #[must_use]
     pub fn new(tcp: TcpListener) -> Listener {
-        Listener { tcp, pool: Pool::default(), accepted: 0, limit: CONNECTIONS_MAX }
+        Listener { tcp, anonymous: new_pool(CONNECTIONS_MAX), leased: new_pool(CONNECTIONS_MAX) }
     }
 
     /// Keeps at most `limit` connections on probation, instead of [`CONNECTIONS_MAX`].
     #[must_use]
     pub fn with_limit(self, limit: usize) -> Listener {
-        Listener { limit, ..self }
+        Listener { anonymous: new_pool(limit), leased: new_pool(limit), ..self }
     }
 
     /// Waits for the next connection. It is safe to cancel.
@@ -67,21 +83,8 @@ impl Listener {
         };
         // Without this option, the kernel delays the last packet of a response by 40 ms.
         let _ = tcp.set_nodelay(true);
-        let (evict, evicted) = oneshot::channel();
-        self.accepted += 1;
-        let mut pool = locked(&self.pool);
-        pool.insert(self.accepted, (peer.ip(), evict));
-        if pool.len() > self.limit {
-            // The count and the oldest connection of each address.
-            let mut by_address: HashMap<IpAddr, (usize, u64)> = HashMap::new();
-            pool.iter().for_each(|(number, (ip, _))| by_address.entry(*ip).or_insert((0, *number)).0 += 1);
-            let busiest = by_address.into_values().max_by_key(|(count, oldest)| (*count, u64::MAX - oldest));
-            pool.remove(&busiest.map_or(0, |(_, oldest)| oldest));
-        }
-        let end = tokio::time::timeout(DEADLINE, evicted);
-        let end = Some(Box::pin(async move { drop(end.await) }) as _);
-        let probation = Probation { pool: self.pool.clone(), number: self.accepted, end, received: 0 };
-        Connection { tcp, probation: Some(probation) }
+        let probation = Some(Probation::begin(&self.anonymous, peer.ip(), DEADLINE));
+        Connection { tcp, probation, leased: self.leased.clone() }
     }
 }
 
@@ -104,16 +107,37 @@ pub fn bounded(listener: impl Into<Listener>) -> ReceiverStream<io::Result<Conne
 }
 
 struct Probation {
-    pool: Pool,
+    pool: SharedPool,
     number: u64,
+    address: IpAddr,
     /// Completes at the deadline or on eviction, and is `None` afterwards.
     end: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     received: usize,
 }
 
+impl Probation {
+    /// Adds a connection to `shared`. If that is full, the address with the most connections loses its oldest one.
+    fn begin(shared: &SharedPool, address: IpAddr, lifetime: Duration) -> Probation {
+        let (evict, evicted) = oneshot::channel();
+        let Pool { members, admitted, limit } = &mut *locked(shared);
+        *admitted += 1;
+        members.insert(*admitted, (address, evict));
+        if members.len() > *limit {
+            // The count and the oldest connection of each address.
+            let mut by_address: HashMap<IpAddr, (usize, u64)> = HashMap::new();
+            members.iter().for_each(|(number, (ip, _))| by_address.entry(*ip).or_insert((0, *number)).0 += 1);
+            let busiest = by_address.into_values().max_by_key(|(count, oldest)| (*count, u64::MAX - oldest));
+            members.remove(&busiest.map_or(0, |(_, oldest)| oldest));
+        }
+        let end = tokio::time::timeout(lifetime, evicted);
+        let end = Some(Box::pin(async move { drop(end.await) }) as _);
+        Probation { pool: shared.clone(), number: *admitted, address, end, received: 0 }
+    }
+}
+
 impl Drop for Probation {
     fn drop(&mut self) {
-        locked(&self.pool).remove(&self.number);
+        locked(&self.pool).members.remove(&self.number);
     }
 }
 
@@ -121,10 +145,19 @@ impl Drop for Probation {
 pub struct Connection {
     tcp: TcpStream,
     probation: Option<Probation>,
+    leased: SharedPool,
 }
 
 impl Connection {
-    /// Lifts the limits, because the client is authenticated.
+    /// Starts or renews the lease, because the client has made an authenticated request.
+    pub fn renew_lease(&mut self) {
+        // The old entry goes first, so that it does not count towards the limit.
+        if let Some(address) = self.probation.take_if(|old| old.end.is_some()).map(|old| old.address) {
+            self.probation = Some(Probation::begin(&self.leased, address, LEASE));
+        }
+    }
+
+    /// Lifts all limits, because the client is a member of the cluster.
     pub fn end_probation(&mut self) {
         self.probation = None;
     }
@@ -184,5 +217,38 @@ impl AsyncWrite for Connection {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.tcp).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    async fn connect(listener: &mut Listener) -> (TcpStream, Connection) {
+        let client = TcpStream::connect(listener.tcp.local_addr().unwrap()).await.unwrap();
+        (client, listener.accept().await)
+    }
+
+    async fn is_open(connection: &mut Connection) -> bool {
+        connection.write_all(b"x").await.is_ok()
+    }
+
+    #[tokio::test]
+    async fn a_lease_is_bounded_but_anonymous_clients_cannot_displace_it() {
+        let mut listener = Listener::new(TcpListener::bind("127.0.0.1:0").await.unwrap()).with_limit(1);
+        let (_client, mut first) = connect(&mut listener).await;
+        first.renew_lease();
+        first.renew_lease();
+        let (_client, mut anonymous) = connect(&mut listener).await;
+        let (mut client, mut second) = connect(&mut listener).await;
+        assert_eq!([is_open(&mut first).await, is_open(&mut anonymous).await], [true, false]);
+
+        second.renew_lease();
+        assert_eq!([is_open(&mut first).await, is_open(&mut second).await], [false, true]);
+
+        tokio::spawn(async move { client.write_all(&vec![0; 4 * BYTES_MAX]).await });
+        let error = second.read_exact(&mut vec![0; 4 * BYTES_MAX]).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
     }
 }

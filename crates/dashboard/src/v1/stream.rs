@@ -5,6 +5,7 @@ use super::types::Event;
 use crate::app::{App, STREAMS_MAX, Shared};
 use crate::auth::{Caller, Credential, authenticate};
 use crate::error::{Error, Result};
+use api::https::Client;
 use api::v1::ListEventsRequest;
 use axum::Extension;
 use axum::extract::State;
@@ -32,6 +33,7 @@ type Message = std::result::Result<sse::Event, axum::Error>;
 pub async fn follow_cluster(
     State(app): Shared,
     Extension(caller): Extension<Caller>,
+    client: Option<Extension<Client>>,
     headers: HeaderMap,
 ) -> Result<impl IntoResponse> {
     let after = headers.get("last-event-id").map(|id| {
@@ -44,10 +46,11 @@ pub async fn follow_cluster(
             .cause(format!("{STREAMS_MAX} streams are open"))
             .remedy("close some of them, or use another metad")
     })?;
+    let client = client.map(|Extension(client)| client).unwrap_or_default();
     let (sender, messages) = mpsc::channel(4);
     tokio::spawn(async move {
         tokio::select! {
-            _ = feed(&app, caller.credential, after, &sender) => {}
+            _ = feed(&app, &client, caller.credential, after, &sender) => {}
             () = sender.closed() => {}
         }
         drop(permit);
@@ -59,6 +62,7 @@ pub async fn follow_cluster(
 /// Sends messages until the client stalls or its credential becomes invalid.
 async fn feed(
     app: &App,
+    client: &Client,
     credential: Credential,
     mut after: Option<u64>,
     sender: &mpsc::Sender<Message>,
@@ -85,5 +89,6 @@ async fn feed(
         sender.send_timeout(message.json_data(Overview::new(app, &view)), SEND_TIMEOUT).await.ok()?;
         views.changed().await.ok()?;
         authenticate(app, credential).await.ok()?;
+        client.trust();
     }
 }
