@@ -4,9 +4,23 @@ use crate::v1::ErrorDetail;
 use prost::Message;
 use tonic::{Code, Status};
 
-/// Builds a status that carries `detail` and uses its `message` as the status message.
+/// The lengths in bytes to which the texts of an error are shortened. A status travels in HTTP/2 headers, which are
+/// limited to 16 KiB, and clients take a longer one for a broken connection and retry. A text can quote any input.
+const MESSAGE_MAX: usize = 1000;
+const CAUSE_MAX: usize = 4000;
+const FIX_MAX: usize = 2000;
+
+/// Builds a status that carries `detail` and uses its `message` as the status message. Very long texts are shortened.
 #[must_use]
 pub fn status(code: Code, detail: &ErrorDetail) -> Status {
+    let mut detail = detail.clone();
+    for (text, max) in
+        [(&mut detail.message, MESSAGE_MAX), (&mut detail.cause, CAUSE_MAX), (&mut detail.fix, FIX_MAX)]
+    {
+        if let Some((end, _)) = text.char_indices().find(|(index, _)| *index >= max) {
+            text.replace_range(end.., "...");
+        }
+    }
     Status::with_details(code, detail.message.clone(), detail.encode_to_vec().into())
 }
 
@@ -58,5 +72,15 @@ mod tests {
         let d = detail(&s).unwrap();
         assert_eq!((d.code, d.leader.as_deref()), (NOT_LEADER, Some("127.0.0.1:7")));
         assert!(detail(&Status::internal("x")).is_none());
+    }
+
+    #[test]
+    fn a_status_that_quotes_a_long_name_fits_into_the_headers() {
+        let text = "ä".repeat(30_000);
+        let long =
+            ErrorDetail { message: text.clone(), cause: text.clone(), fix: text, ..Default::default() };
+        let response = status(Code::NotFound, &long).into_http::<()>();
+        let length: usize = response.headers().values().map(|value| value.len()).sum();
+        assert!(length < 14_000, "{length}");
     }
 }
