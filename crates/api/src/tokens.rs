@@ -1,7 +1,7 @@
 //! Authenticates the API tokens that HTTPS clients present.
 //!
 //! Every request is checked with the metad leader, so a revocation takes effect at once. While there is no leader, the
-//! tokens that were valid at their last use still work, because monitoring matters most during an outage.
+//! tokens that were in recent use still work, because monitoring matters most during an outage.
 
 use crate::v1::{ApiToken, CheckApiTokenResponse};
 use axum::http::HeaderMap;
@@ -22,6 +22,8 @@ const KNOWN_TIMEOUT: Duration = Duration::from_secs(1);
 const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(4);
 /// After a failed lookup, known tokens are accepted without one for this long.
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+/// A token that has not been used for this long is forgotten, because it may have been revoked since.
+const REMEMBERED_FOR: Duration = Duration::from_mins(10);
 /// The pause after each invalid token. It limits the load that anonymous clients can put on the leader.
 const INVALID_PAUSE: Duration = Duration::from_millis(10);
 
@@ -37,13 +39,14 @@ pub fn bearer(headers: &HeaderMap) -> Option<Fingerprint> {
 pub enum Rejection {
     /// The token is unknown, revoked or expired.
     Invalid,
-    /// No leader is reachable, and this server has not seen the token before.
+    /// No leader is reachable, and this server has not seen the token recently.
     Unverifiable,
 }
 
 #[derive(Default)]
 struct Known {
-    tokens: BTreeMap<[u8; 32], ApiToken>,
+    /// Each token with the time of its last use.
+    tokens: BTreeMap<[u8; 32], (ApiToken, Instant)>,
     failed_at: Option<Instant>,
 }
 
@@ -70,11 +73,13 @@ impl Authenticator {
         lookup: impl Future<Output = Option<CheckApiTokenResponse>>,
     ) -> Result<ApiToken, Rejection> {
         let (remembered, has_just_failed) = {
-            let known = self.known();
-            (
-                known.tokens.get(&hash.0).cloned(),
-                known.failed_at.is_some_and(|at| at.elapsed() < RETRY_INTERVAL),
-            )
+            let mut known = self.known();
+            known.tokens.retain(|_, (_, used_at)| used_at.elapsed() < REMEMBERED_FOR);
+            let remembered = known.tokens.get_mut(&hash.0).map(|(token, used_at)| {
+                *used_at = Instant::now();
+                token.clone()
+            });
+            (remembered, known.failed_at.is_some_and(|at| at.elapsed() < RETRY_INTERVAL))
         };
         let response = match remembered {
             Some(token) if has_just_failed => return unexpired(token),
@@ -84,7 +89,7 @@ impl Authenticator {
         let mut known = self.known();
         match response.ok().flatten().map(|response| response.token) {
             Some(Some(token)) => {
-                known.tokens.insert(hash.0, token.clone());
+                known.tokens.insert(hash.0, (token.clone(), Instant::now()));
                 Ok(token)
             }
             Some(None) => {
@@ -93,7 +98,7 @@ impl Authenticator {
             }
             // Only a known token suspends the lookups. Otherwise a flood of unknown ones could delay a revocation.
             None => {
-                let token = known.tokens.get(&hash.0).cloned().ok_or(Rejection::Unverifiable)?;
+                let (token, _) = known.tokens.get(&hash.0).cloned().ok_or(Rejection::Unverifiable)?;
                 known.failed_at = Some(Instant::now());
                 unexpired(token)
             }
@@ -123,7 +128,7 @@ fn unexpired(token: ApiToken) -> Result<ApiToken, Rejection> {
 mod tests {
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_token_outlasts_the_leader_but_not_its_revocation_or_expiry() {
         let (hash, token) = (Fingerprint::of(b"a"), ApiToken { name: "a".into(), ..ApiToken::default() });
         let leader = |token: Option<&ApiToken>| {
@@ -138,6 +143,8 @@ mod tests {
         assert_eq!(server.check(hash, no_leader()).await, Err(Rejection::Unverifiable));
         assert_eq!(server.check(hash, leader(Some(&token))).await, Ok(token.clone()));
         assert_eq!(server.check(hash, no_leader()).await, Ok(token.clone()));
+        sleep(REMEMBERED_FOR).await;
+        assert_eq!(server.check(hash, no_leader()).await, Err(Rejection::Unverifiable));
 
         let (server, old) = (Authenticator::default(), ApiToken { expires_ms: Some(1), ..token });
         server.check(hash, leader(Some(&old))).await.unwrap();
