@@ -5,6 +5,7 @@ use crate::error::{Error, Result};
 use crate::sessions::SessionId;
 use api::tokens::{Rejection, bearer};
 use api::v1::{ApiToken, CheckApiTokenRequest, CheckApiTokenResponse};
+use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
@@ -19,6 +20,10 @@ use std::time::{Duration, Instant};
 /// How long the leader may take to check a token before a voter consults its own copy of the metadata. It must be
 /// shorter than the timeouts of [`api::tokens::Authenticator`].
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The size limit of a request's body, in bytes. It fits a snapshot with the maximum number of labels.
+const BODY_MAX: usize = 32 << 10;
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a route requires of its caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -135,14 +140,28 @@ pub async fn authenticate(app: &App, credential: Credential) -> Result<Caller> {
     }
 }
 
-/// Lifts the limits for anonymous clients from the request's connection.
+/// Renews the lease of the request's connection.
 pub fn trust(request: &Parts) {
     if let Some(client) = request.extensions.get::<api::https::Client>() {
         client.trust();
     }
 }
 
-/// The middleware in front of every route. It runs before the request's body is read.
+/// Receives the whole body.
+async fn read_body(body: Body) -> Result<Body> {
+    let failure = |status, cause| {
+        let mut error = Error::malformed(cause);
+        error.status = status;
+        error
+    };
+    match tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, BODY_MAX)).await {
+        Ok(Ok(bytes)) => Ok(bytes.into()),
+        Ok(Err(_)) => Err(failure(StatusCode::PAYLOAD_TOO_LARGE, "its body is incomplete or exceeds 32 KiB")),
+        Err(_) => Err(failure(StatusCode::REQUEST_TIMEOUT, "its body did not arrive within 10 seconds")),
+    }
+}
+
+/// The middleware in front of every route. It reads the body only for an authenticated caller.
 pub async fn guard(
     State((app, permission)): State<(Arc<App>, Permission)>,
     request: Request,
@@ -171,6 +190,8 @@ pub async fn guard(
         .cause(format!("its role is {role}"))
         .remedy("use a token from `blockctl token create NAME --role admin`"));
     }
+    // Otherwise a client could hold a request open until its token is revoked, and choose the body then.
+    let body = read_body(body).await?;
     if permission == Permission::Change {
         // A metad that was cut off may have missed a revocation, so only the leader can authorize a change.
         let request = CheckApiTokenRequest { hash: caller.hash.0.to_vec() };

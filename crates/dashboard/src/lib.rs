@@ -20,15 +20,11 @@ mod routes;
 mod sessions;
 mod v1;
 
-use axum::extract::DefaultBodyLimit;
 use axum::http::{HeaderValue, header};
 use axum::middleware::map_response;
 use axum::response::Response;
 use monitor::Monitor;
 use std::sync::Arc;
-
-/// The size limit of a request's body, in bytes. It fits a snapshot with the maximum number of labels.
-const BODY_MAX: usize = 32 << 10;
 
 const SECURITY_HEADERS: [(&str, &str); 5] = [
     (
@@ -50,7 +46,6 @@ pub fn router(monitor: Arc<Monitor>) -> axum::Router {
     let app = Arc::new(app::App::new(monitor));
     tokio::spawn(app.targets.follow(app.monitor.view()));
     routes::router(&app)
-        .layer(DefaultBodyLimit::max(BODY_MAX))
         .layer(map_response(async |response| with_headers(error::ensure_json(response).await)))
         .with_state(app)
 }

@@ -21,6 +21,8 @@ fn the_http_api_authenticates_acts_streams_and_outlasts_the_quorum() -> Result<(
 
     check_refusals(&admin, &reader)?;
     check_sessions(&admin)?;
+    check_revocation_during_a_request(&cluster, &admin)?;
+    admin.get(&format!("/api/v1/volumes/{}", "a".repeat(20_000)))?.expect(404)?;
     let mut stream = Stream::open(&reader, &[])?;
     let start = stream.next("overview")?.uint("cluster/last_event")?;
     check_volume_actions(&cluster, &ann)?;
@@ -120,6 +122,19 @@ fn check_refusals(admin: &Https, reader: &Https) -> Result<()> {
     refused(post(admin, "/jobs/j999/cancel", json!({}))?, 404, "E1007")
 }
 
+fn check_revocation_during_a_request(cluster: &Cluster, admin: &Https) -> Result<()> {
+    let fired = admin.with_token(Some(cluster.json("token create fired --role admin")?.string("token")?));
+    let mut revocation = None;
+    let body = json!({"name": "late", "size_bytes": MIB});
+    let status = fired
+        .post_slowly("/api/v1/volumes", &body, || revocation = Some(cluster.ctl("token revoke fired --yes")));
+    revocation.context("the body was not sent")??;
+    // On a very slow machine, the body's deadline passes first.
+    ensure!(!matches!(status, Ok(200..300)), "a revoked token has created a volume");
+    admin.get("/api/v1/volumes/late")?.expect(404)?;
+    Ok(())
+}
+
 fn check_sessions(admin: &Https) -> Result<()> {
     let (browser, cookie) = (admin.with_token(None), log_in(admin)?);
     let send = |method, path, header| browser.send(method, path, &[("cookie", &cookie), header], None);
@@ -179,7 +194,7 @@ fn check_volume_actions(cluster: &Cluster, api: &Https) -> Result<()> {
 
     eventually(60, || delete("copy?with_snapshots=true")?.expect(200))?.json()?.uint("retained_until_ms")?;
     let id = read(api, "/trash")?.string("volumes/0/id")?.to_owned();
-    post(api, &format!("/trash/{id}/restore"), json!({"name": "again"}))?.expect(201)?;
+    post(api, &format!("/trash/@{id}/restore"), json!({"name": "again"}))?.expect(201)?;
     ensure!(names("")? == ["again", "web"] && names("?search=WE")? == ["web"]);
 
     eventually(60, || {

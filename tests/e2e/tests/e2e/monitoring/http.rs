@@ -93,6 +93,23 @@ impl Https {
         Ok(Reply { status: head.status.as_u16(), headers: head.headers, body })
     }
 
+    /// Sends the head of a POST request, then calls `meanwhile`, and only then sends the body. Returns the status.
+    pub fn post_slowly(&self, path: &str, body: &Value, meanwhile: impl FnOnce()) -> Result<u16> {
+        struct Pause<F>(Option<F>);
+        impl<F: FnOnce()> std::io::Read for Pause<F> {
+            fn read(&mut self, _: &mut [u8]) -> std::io::Result<usize> {
+                self.0.take().into_iter().for_each(|action| action());
+                Ok(0)
+            }
+        }
+        let text = body.to_string();
+        let mut reader = std::io::Read::chain(Pause(Some(meanwhile)), text.as_bytes());
+        let request = self.agent.post(format!("{}{path}", self.url)).content_type("application/json");
+        let request =
+            request.header("authorization", format!("Bearer {}", self.token.as_deref().unwrap_or("")));
+        Ok(request.send(ureq::SendBody::from_reader(&mut reader))?.status().as_u16())
+    }
+
     /// Like [`Https::send`], but leaves the body of the response unread.
     pub fn open(
         &self,
