@@ -3,12 +3,13 @@
 use super::types::{Activity, Resync, node_name};
 use super::{convert, non_empty};
 use crate::app::{App, Shared};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use api::v1;
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use client::control::Rpc;
 use proto::DriveId;
+use proto::control::health::STALL_AFTER;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use utoipa::{IntoParams, ToSchema};
@@ -18,7 +19,8 @@ const PAGE_MAX: usize = 1000;
 /// The number of volumes whose snapshots a tree includes. Each costs a request to the leader.
 const TREE_VOLUMES_MAX: usize = 32;
 
-/// The key by which volumes are sorted. `latency` is the 99th percentile, and `state` ranks by unhealthy chunks.
+/// The key by which volumes are sorted. `latency` is the 99th percentile or the age of the oldest request, whichever
+/// is higher. `state` ranks stalled volumes first, and the others by their unhealthy chunks.
 #[derive(Clone, Copy, Default, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 enum Sort {
@@ -91,11 +93,14 @@ struct VolumeSummary {
 fn select(all: &[v1::VolumeSummary], sample: &v1::ClusterSample, query: &VolumesQuery) -> Volumes {
     let busy: BTreeMap<&str, _> = sample.volumes.iter().map(|volume| (&*volume.name, volume)).collect();
     let search = query.search.as_deref().unwrap_or_default().to_lowercase();
+    let waited_ms =
+        |volume: &v1::VolumeSummary| busy.get(&*volume.name).map_or(0, |volume| volume.oldest_request_ms);
+    let is_stalled = |volume: &v1::VolumeSummary| waited_ms(volume) >= STALL_AFTER.as_millis();
     let matches = |volume: &&v1::VolumeSummary| {
         let passes = query.filter.is_none_or(|filter| match filter {
             Filter::Attached => volume.attached_node != 0,
             Filter::Detached => volume.attached_node == 0,
-            Filter::Unhealthy => volume.state != "healthy",
+            Filter::Unhealthy => volume.state != "healthy" || is_stalled(volume),
         });
         passes && (search.is_empty() || volume.name.to_lowercase().contains(&search))
     };
@@ -103,12 +108,13 @@ fn select(all: &[v1::VolumeSummary], sample: &v1::ClusterSample, query: &Volumes
         let io = busy.get(&*volume.name).and_then(|volume| volume.io).unwrap_or_default();
         match query.sort.unwrap_or_default() {
             Sort::Name => 0.0,
+            Sort::State if is_stalled(volume) => f64::MAX,
             Sort::State => f64::from(volume.unhealthy_chunks) + f64::from(volume.state != "healthy"),
             Sort::Size => volume.size as f64,
             Sort::Used => volume.used.unwrap_or(0) as f64,
             Sort::Iops => io.iops(),
             Sort::Throughput => io.bytes_per_second(),
-            Sort::Latency => io.p99_latency_seconds,
+            Sort::Latency => io.p99_latency_seconds.max(waited_ms(volume) as f64 / 1000.0),
         }
     };
     let mut found: Vec<_> = all.iter().filter(matches).map(|volume| (key(volume), volume)).collect();
@@ -319,6 +325,10 @@ impl From<&v1::Snapshot> for Snapshot {
 }
 
 async fn snapshots_of(app: &App, volume: String) -> Result<Vec<Snapshot>> {
+    // The leader would list the snapshots of all volumes.
+    if volume.is_empty() {
+        return Err(Error::malformed("the path has no volume name"));
+    }
     Ok(convert(&app.call(v1::ListSnapshotsRequest { volume }, Rpc::list_snapshots).await?.snapshots))
 }
 
@@ -413,13 +423,16 @@ mod tests {
         let all = [volume("DB", 1), volume("a", 0), volume("db2", 0), volume("web", 2)];
         let io = Some(v1::IoRates { write_iops: 5.0, ..Default::default() });
         let busy = v1::VolumeSample { name: "web".into(), io, ..Default::default() };
-        let sample = v1::ClusterSample { volumes: vec![busy], ..Default::default() };
+        let stalled = v1::VolumeSample { name: "db2".into(), oldest_request_ms: 6000, ..Default::default() };
+        let sample = v1::ClusterSample { volumes: vec![busy, stalled], ..Default::default() };
         let listed = |query: &str| {
             let query = Query::try_from_uri(&format!("/?{query}").parse().unwrap()).unwrap();
             let Volumes { total, volumes } = select(&all, &sample, &query);
             format!("{total}: {}", Vec::from_iter(volumes.into_iter().map(|volume| volume.name)).join(" "))
         };
         assert_eq!(listed("sort=iops"), "4: web DB a db2");
+        assert_eq!(listed("sort=latency"), "4: db2 DB a web");
+        assert_eq!(listed("sort=state"), "4: db2 DB a web");
         assert_eq!(listed("search=dB&reverse=true"), "2: db2 DB");
         assert_eq!(listed("filter=attached"), "2: DB web");
         assert_eq!(listed("offset=1&limit=2"), "4: a db2");

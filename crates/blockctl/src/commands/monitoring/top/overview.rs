@@ -7,6 +7,7 @@ use crate::error::Result;
 use crate::output::{drive_id, list, text_if};
 use api::v1::{self, IoRates};
 use client::control::{Control, Rpc};
+use proto::control::health::STALL_AFTER;
 use proto::text::format_size;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -130,6 +131,8 @@ impl Row {
     fn weight(&self, sort: Sort) -> f64 {
         let io = self.io.unwrap_or_default();
         match sort {
+            // A stalled volume completes no requests, but it is the one that the user is looking for.
+            Sort::Iops | Sort::Throughput if self.oldest_request_ms >= STALL_AFTER.as_millis() => f64::MAX,
             Sort::Iops => io.iops(),
             Sort::Throughput => io.bytes_per_second(),
             // A stalled request has no latency yet.
