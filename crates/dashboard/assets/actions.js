@@ -149,7 +149,7 @@ export function restoreVolume(volume) {
     fields: [nameField('Name', volume.name)],
     submit: 'Restore',
     async run({ name }) {
-      await request('POST', path`/trash/${volume.id}/restore`, { name });
+      await request('POST', path`/trash/@${volume.id}/restore`, { name });
       showVolume(name);
       return `Restored volume ${name}`;
     },

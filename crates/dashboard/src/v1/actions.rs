@@ -226,18 +226,18 @@ pub struct Restore {
 
 /// Restores a volume and its snapshots from the trash.
 #[utoipa::path(
-    post, path = "/api/v1/trash/{volume}/restore", request_body = Restore,
-    params(("volume" = String, Path, description = "The volume's name, or its id such as `v12`")),
+    post, path = "/api/v1/trash/{volume}/restore", request_body = Option<Restore>,
+    params(("volume" = String, Path, description = "The volume's name, or its id such as `@v12`")),
     responses((status = 201, description = "The volume is restored", body = Created))
 )]
 pub async fn restore_volume(
     State(app): Shared,
     caller: By,
     Path(name): Path<String>,
-    Json(body): Json<Restore>,
+    body: Option<Json<Restore>>,
 ) -> Result<(StatusCode, Json<Created>)> {
-    let request =
-        v1::RestoreVolumeRequest { name, to: body.name.unwrap_or_default(), request_id: request_id() };
+    let to = body.and_then(|Json(body)| body.name).unwrap_or_default();
+    let request = v1::RestoreVolumeRequest { name, to, request_id: request_id() };
     app.change(&caller, request, Rpc::restore_volume).await.map(created)
 }
 
