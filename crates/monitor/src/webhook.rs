@@ -26,8 +26,11 @@ const URL_MAX: usize = 2000;
 /// Returns the reason if `url` cannot be used.
 pub fn origin(url: &str) -> Result<String, String> {
     let uri: Uri = url.parse().map_err(|error| format!("{error}"))?;
+    let has_port = uri.authority().is_some_and(|authority| !authority.as_str().ends_with(authority.host()));
     match (uri.scheme_str(), uri.host()) {
         _ if url.len() > URL_MAX => Err(format!("it is longer than {URL_MAX} characters")),
+        // The parser reports no port in this case, so the secret would go to the default port.
+        _ if has_port && uri.port().is_none() => Err("its port is not a number up to 65535".into()),
         (Some(scheme @ ("http" | "https")), Some(host)) if !host.is_empty() => {
             Ok(format!("{scheme}://{host}{}", uri.port().map(|port| format!(":{port}")).unwrap_or_default()))
         }
@@ -234,6 +237,7 @@ mod tests {
             origin("https://ann:pw@chat.example:8443/hooks/x?y").unwrap(),
             "https://chat.example:8443"
         );
+        assert!(origin("http://host:99999/x").is_err() && origin("http://ann:pass/word@host/x").is_err());
         assert_eq!(origin("http://[::1]/x").unwrap(), "http://[::1]");
         for url in ["chat.example/x", "ftp://a/b", "https://", "http://a b/", ""] {
             assert!(origin(url).is_err(), "{url}");
