@@ -114,7 +114,10 @@ fn check_tokens(evidence: &Evidence, report: &mut Report) {
     for token in &evidence.tokens {
         let (name, Some(expires_ms)) = (&token.name, token.expires_ms) else { continue };
         // A token that was meant to last an hour needs no warning from its first minute on.
-        let lead_ms = LEAD_MS.min(expires_ms.saturating_sub(token.created_ms) / 3);
+        let lifetime_ms = expires_ms.saturating_sub(token.created_ms);
+        let lead_ms = LEAD_MS.min(lifetime_ms / 3);
+        let hours = lifetime_ms.div_ceil(3_600_000).max(1);
+        let ttl = if hours % 24 == 0 { format!("{}d", hours / 24) } else { format!("{hours}h") };
         report.findings.extend(expiring(evidence, &format!("API token {name}"), expires_ms, lead_ms).map(
             |finding| {
                 finding
@@ -123,7 +126,7 @@ fn check_tokens(evidence: &Evidence, report: &mut Report) {
                         format_date(expires_ms)
                     ))
                     .remedy(format!("replace it and update its clients, or run blockctl token revoke {name}"))
-                    .next(format!("blockctl token create {name} --role {} --replace", token.role))
+                    .next(format!("blockctl token create {name} --role {} --ttl {ttl} --replace", token.role))
             },
         ));
     }

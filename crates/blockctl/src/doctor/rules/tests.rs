@@ -327,7 +327,7 @@ fn short_lifetimes_of_daemons_and_tokens_are_not_expiries() {
     assert!(evidence.codes().is_empty());
 
     evidence.tokens[0].created_ms -= 90 * DAY_MS;
-    assert_eq!(evidence.verdict().next.command, "blockctl token create t --role admin --replace");
+    assert_eq!(evidence.verdict().next.command, "blockctl token create t --role admin --ttl 91d --replace");
     evidence.metads.get_mut(&2).unwrap().info.certificate_expires_ms = NOW_MS + DAY_MS;
     assert_eq!(evidence.verdict().summary, "The certificate of metad 2 at 10.0.0.2:7400 expires in 1d");
 }
