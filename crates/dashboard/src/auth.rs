@@ -5,6 +5,7 @@ use crate::error::{Error, Result};
 use crate::sessions::SessionId;
 use api::tokens::{Rejection, bearer};
 use api::v1::{ApiToken, AuditRecord, CheckApiTokenRequest, CheckApiTokenResponse};
+use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
@@ -21,6 +22,10 @@ use std::time::{Duration, Instant};
 /// How long the leader may take to check a token before a voter consults its own copy of the metadata. It must be
 /// shorter than the timeouts of [`api::tokens::Authenticator`].
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The size limit of a request's body, in bytes. It fits a snapshot with the maximum number of labels.
+const BODY_MAX: usize = 32 << 10;
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The kind of a route. [`roles::table`] says which roles may use it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -132,15 +137,29 @@ pub async fn authenticate(app: &App, credential: Credential) -> Result<Caller> {
     }
 }
 
-/// Lifts the limits for anonymous clients from the request's connection.
+/// Renews the lease of the request's connection.
 pub fn trust(request: &Parts) {
     if let Some(client) = request.extensions.get::<api::https::Client>() {
         client.trust();
     }
 }
 
-/// The middleware in front of every route. It runs before the request's body is read. `action` is the route's name in
-/// [`roles::table`].
+/// Receives the whole body.
+async fn read_body(body: Body) -> Result<Body> {
+    let failure = |status, cause| {
+        let mut error = Error::malformed(cause);
+        error.status = status;
+        error
+    };
+    match tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, BODY_MAX)).await {
+        Ok(Ok(bytes)) => Ok(bytes.into()),
+        Ok(Err(_)) => Err(failure(StatusCode::PAYLOAD_TOO_LARGE, "its body is incomplete or exceeds 32 KiB")),
+        Err(_) => Err(failure(StatusCode::REQUEST_TIMEOUT, "its body did not arrive within 10 seconds")),
+    }
+}
+
+/// The middleware in front of every route. It reads the body only for an authenticated caller.
+/// `action` is the route's name in [`roles::table`].
 pub async fn guard(
     State((app, permission, action)): State<(Arc<App>, Permission, Arc<str>)>,
     request: Request,
@@ -160,6 +179,8 @@ pub async fn guard(
         }
     };
     let caller = identify(&app, &head).await.inspect_err(|error| record(None, error))?;
+    // Otherwise a client could hold a request open until its token is revoked, and choose the body then.
+    let body = read_body(body).await?;
     authorize(&app, &caller, permission, &action)
         .await
         .inspect_err(|error| record(Some(&caller.token), error))?;
