@@ -73,10 +73,11 @@ pub struct Status {
 pub fn list(admin_socket: &Path) -> Result<Vec<Status>> {
     let path = directory::root(admin_socket);
     let mut names = Vec::new();
-    let read = path.read_dir().map(|entries| names.extend(entries.flatten().map(|entry| entry.file_name())));
+    let name = |entry: std::fs::DirEntry| directory::name_of_instance(&entry.file_name().to_string_lossy());
+    let read = path.read_dir().map(|entries| names.extend(entries.flatten().map(name)));
     ignore_missing(read).map_err(|source| Error::Io { path, source })?;
     names.sort();
-    let mappings = names.iter().filter_map(|name| Mapping::new(admin_socket, name.to_str()?).ok());
+    let mappings = names.iter().filter_map(|name| Mapping::new(admin_socket, name).ok());
     mappings.filter_map(|mapping| mapping.status().transpose()).collect()
 }
 

@@ -1,6 +1,6 @@
 //! The files through which `blockctl` and `blockd-map` communicate.
 //!
-//! Each mapping has the directory `map/NAME` beside blockd's admin socket:
+//! Each mapping has the directory `map/INSTANCE` beside blockd's admin socket (see [`Directory::instance`]):
 //!
 //! | file | writer | purpose |
 //! | --- | --- | --- |
@@ -25,12 +25,18 @@ const STATE: &str = "state.json";
 /// How long a new mapper waits for the lock on `alive`. [`Directory::has_mapper`] holds that lock for an instant.
 const ALIVE_WAIT: Duration = Duration::from_secs(1);
 
-/// Returns whether `name` has the form `VOLUME` or `VOLUME@SNAPSHOT`. It is then safe in paths and unit names.
+/// Returns whether `name` has the form `[PROJECT/]VOLUME[@SNAPSHOT]`. It is then a safe relative path.
 pub fn is_valid_name(name: &str) -> bool {
-    name.splitn(2, '@').all(|part| {
+    let (project, rest) = name.split_once('/').map_or((None, name), |(project, rest)| (Some(project), rest));
+    project.into_iter().chain(rest.splitn(2, '@')).all(|part| {
         part.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '_')
             && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
     })
+}
+
+/// Reverses [`Directory::instance`].
+pub fn name_of_instance(instance: &str) -> String {
+    instance.replace(':', "/")
 }
 
 /// Returns the directory of all mappings of the blockd with this admin socket.
@@ -48,6 +54,9 @@ pub fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
 pub struct Directory {
     /// `VOLUME` or `VOLUME@SNAPSHOT`.
     pub name: String,
+    /// The name as it appears in file names and in the systemd unit. A colon replaces the slash after a project,
+    /// because a unit's name can contain neither a slash nor the plus sign of [`proto::names::to_file_name`].
+    pub instance: String,
     pub admin_socket: PathBuf,
     pub path: PathBuf,
 }
@@ -55,8 +64,9 @@ pub struct Directory {
 impl Directory {
     /// Returns `None` if the name is invalid.
     pub fn new(admin_socket: &Path, name: &str) -> Option<Directory> {
-        let path = root(admin_socket).join(name);
-        is_valid_name(name).then(|| Directory { name: name.into(), admin_socket: admin_socket.into(), path })
+        let instance = name.replace('/', ":");
+        let (path, admin_socket) = (root(admin_socket).join(&instance), admin_socket.into());
+        is_valid_name(name).then(|| Directory { name: name.into(), instance, admin_socket, path })
     }
 
     pub fn load(&self) -> io::Result<Option<Record>> {
@@ -144,10 +154,13 @@ mod tests {
 
     #[test]
     fn a_name_cannot_leave_the_directory_or_pass_for_an_option() {
-        for name in ["v", "vm-100-disk-0@before.upgrade", "_a"] {
+        for name in ["v", "vm-100-disk-0@before.upgrade", "_a", "lab/v", "lab/v@s"] {
             assert!(is_valid_name(name), "{name}");
         }
-        for name in ["", "..", ".udev", "a/b", "-a", "a@", "@a", "a@b@c", "a b", "a\n"] {
+        for name in ["", "..", ".udev", "-a", "a@", "@a", "a@b@c", "a b", "a\n", "a:b"] {
+            assert!(!is_valid_name(name), "{name:?}");
+        }
+        for name in ["/a", "a/", "../a", "a/..", "a/.", "a//b", "a/b/c", "a@b/c", "a/b@c/d", "-a/b"] {
             assert!(!is_valid_name(name), "{name:?}");
         }
     }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Holds `NAME.json` with the [`Options`] of each persistent mapping.
+/// Holds `INSTANCE.json` with the [`Options`] of each persistent mapping.
 const PERSISTENT_DIR: &str = "/etc/blockd/map";
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -41,14 +41,14 @@ pub fn uses_systemd(directory: &Directory) -> bool {
 
 fn systemctl(verb: &str, directory: &Directory) -> Result<()> {
     // A reload would take long on a host with many units, and the links matter only at the next boot.
-    let unit = format!("blockd-map@{}.service", directory.name);
+    let unit = format!("blockd-map@{}.service", directory.instance);
     program::run(Command::new("systemctl").args(["--no-reload", verb, &unit])).map(drop)
 }
 
 /// Returns the command or file that shows the mapper's log.
 pub fn log_location(directory: &Directory) -> String {
     match uses_systemd(directory) {
-        true => format!("journalctl -u blockd-map@{}", directory.name),
+        true => format!("journalctl -u blockd-map@{}", directory.instance),
         false => directory.log().display().to_string(),
     }
 }
@@ -76,7 +76,7 @@ pub fn start_detached(directory: &Directory) -> Result<()> {
 }
 
 fn options_file(directory: &Directory) -> PathBuf {
-    Path::new(PERSISTENT_DIR).join(format!("{}.json", directory.name))
+    Path::new(PERSISTENT_DIR).join(format!("{}.json", directory.instance))
 }
 
 pub fn is_persistent(directory: &Directory) -> bool {
@@ -93,7 +93,9 @@ pub fn persistent_options(directory: &Directory) -> Result<Option<Options>> {
 pub fn persist(directory: &Directory, options: &Options) -> Result<()> {
     let text = serde_json::to_string_pretty(options)? + "\n";
     fs::create_dir_all(PERSISTENT_DIR)
-        .and_then(|()| files::replace(Path::new(PERSISTENT_DIR), &format!("{}.json", directory.name), &text))
+        .and_then(|()| {
+            files::replace(Path::new(PERSISTENT_DIR), &format!("{}.json", directory.instance), &text)
+        })
         .context(PERSISTENT_DIR)?;
     systemctl("enable", directory)
 }

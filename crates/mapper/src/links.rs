@@ -2,12 +2,16 @@
 //!
 //! The mapper creates the link itself, so that it exists without udev. Where udev runs, `55-blockd.rules` imports a
 //! file of properties for each device. udev then claims the same link, which systemd needs for `/etc/fstab`.
+//!
+//! The links of a project are in a directory, which exists only while it has any. A volume that is named like a project
+//! needs the same path for its link, so a host can map either that volume or those of the project.
 
 use crate::directory::ignore_missing;
 use crate::program;
 use crate::record::{DEFAULT_LINK_DIR, Device, Record};
 use anyhow::{Context, Result, bail, ensure};
 use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -15,6 +19,8 @@ use std::time::Duration;
 /// The directory from which the udev rule imports the file that is named like the device.
 const PROPERTIES_DIR: &str = "/run/blockd/map/.udev";
 const LOCK_TIMEOUT: Duration = Duration::from_secs(45);
+/// How often a link is created again because another mapper or udev has just removed its empty directory.
+const LINK_ATTEMPTS: usize = 5;
 
 fn has_udev() -> bool {
     Path::new("/run/udev/control").exists()
@@ -70,50 +76,83 @@ pub fn settle() {
     }
 }
 
-/// The path of one mapping's link.
-pub struct Link(PathBuf);
+/// Returns the kernel's name of the device that a link points to. udev's links are relative.
+fn target(link: &Path) -> Option<String> {
+    Some(link.read_link().ok()?.file_name()?.to_str()?.into())
+}
+
+/// Like [`target`], but only for a device that is in service.
+fn live_target(link: &Path) -> Option<String> {
+    target(link).filter(|target| {
+        let size = fs::read_to_string(Path::new("/sys/block").join(target).join("size"));
+        size.is_ok_and(|sectors| sectors.trim() != "0")
+    })
+}
+
+/// One mapping's link.
+pub struct Link {
+    path: PathBuf,
+    /// The directory of the volume's project, if it has one.
+    project_dir: Option<PathBuf>,
+}
 
 impl Link {
     pub fn new(name: &str, record: &Record) -> Link {
-        Link(record.options.link_dir.join(name))
+        let link_dir = &record.options.link_dir;
+        let project_dir = proto::names::project_of(name).map(|project| link_dir.join(project));
+        Link { path: link_dir.join(name), project_dir }
     }
 
-    /// Returns the kernel's name of the device that the link points to. udev's links are relative.
-    fn target(&self) -> Option<String> {
-        Some(self.0.read_link().ok()?.file_name()?.to_str()?.into())
-    }
-
-    /// Fails if the link leads to a device that is in service, as when two nodes on one host map the same name.
+    /// Fails if another mapping needs the path, as when two nodes on one host map the same name.
     pub fn check_free(&self) -> Result<()> {
-        let Some(target) = self.target() else { return Ok(()) };
-        let size = fs::read_to_string(Path::new("/sys/block").join(&target).join("size"));
-        if size.is_ok_and(|sectors| sectors.trim() != "0") {
-            bail!("{} already leads to /dev/{target}, which belongs to another mapping", self.0.display());
+        if let Some(target) = live_target(&self.path) {
+            bail!("{} already leads to /dev/{target}, which belongs to another mapping", self.path.display());
+        }
+        let has_links = |dir: &&PathBuf| dir.read_dir().is_ok_and(|mut entries| entries.next().is_some());
+        let taken_dir = self.project_dir.as_ref().filter(|dir| live_target(dir).is_some());
+        if let Some(path) = taken_dir.or(Some(&self.path).filter(has_links)) {
+            bail!(
+                "a volume and a project of the same name both need {}; rename that volume, or unmap the other",
+                path.display()
+            );
         }
         Ok(())
     }
 
     pub fn create(&self, device: Device) -> Result<()> {
-        let is_current = || self.target() == Some(device.name());
+        let is_current = || target(&self.path) == Some(device.name());
         if is_current() {
             return Ok(());
         }
         self.check_free()?;
         let create = || {
-            fs::create_dir_all(self.0.parent().unwrap_or(&self.0))?;
-            if self.0.is_symlink() {
-                ignore_missing(fs::remove_file(&self.0))?;
+            for stale in self.project_dir.iter().chain([&self.path]).filter(|path| path.is_symlink()) {
+                ignore_missing(fs::remove_file(stale))?;
             }
-            std::os::unix::fs::symlink(device.path(), &self.0)
+            if self.path.is_dir() {
+                ignore_missing(fs::remove_dir(&self.path))?;
+            }
+            fs::create_dir_all(self.path.parent().unwrap_or(&self.path))?;
+            std::os::unix::fs::symlink(device.path(), &self.path)
         };
+        let mut created = create();
+        for _ in 1..LINK_ATTEMPTS {
+            if created.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+                created = create();
+            }
+        }
         // udev may have been faster.
-        let created = create().or_else(|error| if is_current() { Ok(()) } else { Err(error) });
-        created.with_context(|| format!("cannot create {}", self.0.display()))
+        let created = created.or_else(|error| if is_current() { Ok(()) } else { Err(error) });
+        created.with_context(|| format!("cannot create {}", self.path.display()))
     }
 
     pub fn remove(&self, device: Device) {
-        if self.target() == Some(device.name()) {
-            let _ = fs::remove_file(&self.0);
+        if target(&self.path) == Some(device.name()) {
+            let _ = fs::remove_file(&self.path);
+        }
+        if let Some(dir) = &self.project_dir {
+            // This fails while the project has other links.
+            let _ = fs::remove_dir(dir);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The main thread of `blockd-map`. It decides when the mapping ends, and is never blocked by the device.
 
 use crate::blockd::{Blockd, Connector};
-use crate::directory::Directory;
+use crate::directory::{Directory, name_of_instance};
 use crate::driver::Context;
 use crate::record::{Device, Method, Phase, Record};
 use crate::supervisor::Supervisor;
@@ -23,12 +23,13 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(30);
 
 /// Runs the mapper of `name`, which is `VOLUME` or `VOLUME@SNAPSHOT`, until the mapping ends or SIGTERM arrives.
+/// As in the name of the systemd unit, a colon may stand for the slash after a project.
 ///
 /// # Errors
 /// Fails if the name is invalid, or if the mapping's files are inaccessible.
 pub fn run(admin_socket: &Path, name: &str) -> Result<()> {
-    let directory =
-        Directory::new(&std::path::absolute(admin_socket)?, name).context("invalid volume name")?;
+    let directory = Directory::new(&std::path::absolute(admin_socket)?, &name_of_instance(name))
+        .context("invalid volume name")?;
     if let Err(error) = daemon::priority::become_io_flusher() {
         tracing::warn!(%error, "not marked as a block device server, which may stall it when memory is short");
     }

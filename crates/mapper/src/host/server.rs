@@ -164,7 +164,7 @@ impl Server {
     }
 
     fn mapping(&self, volume: &str) -> Result<Mapping> {
-        check_name(volume)?;
+        check_name(volume, &['@'])?;
         Ok(Mapping::new(&self.admin_socket, volume)?)
     }
 
@@ -180,7 +180,7 @@ impl Server {
     fn map(&self, request: &MapRequest) -> Result<Device> {
         let MapRequest { volume, host, snapshot } = request;
         let mapping = self.mapping(volume)?;
-        snapshot.as_deref().map(check_name).transpose()?;
+        snapshot.as_deref().map(|name| check_name(name, &['@', '/'])).transpose()?;
         let options = match mapping.status()? {
             Some(existing) => {
                 check_not_fenced(&mapping, &existing)?;
@@ -248,8 +248,8 @@ impl Server {
 }
 
 /// Names become paths and parts of export names.
-fn check_name(name: &str) -> Result<()> {
-    match is_valid_name(name) && !name.contains('@') && name.len() <= proto::limits::NAME_MAX {
+fn check_name(name: &str, forbidden: &[char]) -> Result<()> {
+    match is_valid_name(name) && !name.contains(forbidden) && name.len() <= proto::limits::NAME_MAX {
         true => Ok(()),
         false => Err(Error::new(ErrorKind::Other, format!("{name:?} is not a valid name"))),
     }

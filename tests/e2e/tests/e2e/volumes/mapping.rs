@@ -204,8 +204,34 @@ fn existing_device_is_not_returned_for_other_options_or_another_snapshot() -> Re
     cluster.ctl("volume unmap v@s")?;
     assert_eq!(Device::map(&cluster, "n1", "v@s")?.read()?, 2);
     cluster.ctl("volume unmap v@s")?;
-    cluster.ctl("volume unmap v")?;
+    project_is_named_like_the_mapped_volume(&cluster)?;
     cluster.destroy()
+}
+
+/// Expects that the volume `v` is mapped and begins with a 2, and unmaps it.
+fn project_is_named_like_the_mapped_volume(cluster: &Cluster) -> Result<()> {
+    let refused = |name| -> Result<()> {
+        let outcome = map_command(cluster, "n1", name).outcome()?;
+        outcome.error_code("E2402")?.mentions(&["a project of the same name"]).map(drop)
+    };
+    cluster.ctl("project create v")?;
+    cluster.ctl("volume clone v@s v/w")?;
+    map_command(cluster, "n1", "v/../w").outcome()?.error_code("E1006")?;
+    refused("v/w")?;
+    cluster.ctl("volume unmap v")?;
+
+    let device = Device::map(cluster, "n1", "v/w")?;
+    assert_eq!(Path::new(device.link()?), cluster.path("dev-n1/v/w"));
+    device.write(3)?;
+    cluster.ctl("snapshot create v/w@s")?;
+    let snapshot = Device::map(cluster, "n1", "v/w@s")?;
+    assert_eq!(cluster.json("volume map --list")?.strings("mappings", "name")?, ["v/w", "v/w@s"]);
+    refused("v")?;
+    cluster.ctl("volume unmap v/w")?;
+    assert_eq!(snapshot.read()?, 3);
+    cluster.ctl("volume unmap v/w@s")?;
+    assert!(!cluster.path("dev-n1/v").exists());
+    Ok(())
 }
 
 #[test]
