@@ -51,11 +51,12 @@ pub(super) struct Sockets {
     by_volume: Mutex<BTreeMap<String, Socket>>,
 }
 
-/// Returns `name` if it has at most `max` bytes, and otherwise its start followed by its checksum. Guests and
-/// configuration files store the result, so it must never change.
+/// Returns `name` as a file name if it has at most `max` bytes, and otherwise its start followed by its checksum. Guests
+/// and configuration files store the result, so it must never change. A guest's udev uses serial numbers as file names.
 fn shorten(name: &str, max: usize) -> String {
+    let name = proto::names::to_file_name(name);
     if name.len() <= max {
-        return name.into();
+        return name;
     }
     let start: String = name.chars().take(max.saturating_sub(9)).collect();
     format!("{start}-{:08x}", crc32c::crc32c(name.as_bytes()))
@@ -264,6 +265,7 @@ mod tests {
     #[test]
     fn long_names_are_shortened_to_distinct_and_stable_ones() {
         assert_eq!(shorten("vm-100-disk-0", 20), "vm-100-disk-0");
+        assert_eq!(shorten("lab/web@monday", 20), "lab+web@monday");
         // The check value of CRC-32C.
         assert_eq!(shorten("123456789", 8), "-e3069283");
         let [a, b] = ["a", "b"].map(|end| shorten(&format!("pvc-0123456789-0123456789-{end}"), 20));

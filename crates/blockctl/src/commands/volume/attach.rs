@@ -84,8 +84,9 @@ fn format_list(exports: &[v1::VhostUserExport]) -> Output {
 /// Formats the socket with the configuration that each hypervisor needs for it.
 fn format_usage(export: &v1::VhostUserExport) -> Output {
     let v1::VhostUserExport { volume, socket, .. } = export;
-    // QEMU's IDs cannot contain `@`, and its options escape a comma by doubling it.
-    let (id, path) = (format!("blockd-{}", volume.replace('@', ".at.")), socket.replace(',', ",,"));
+    // QEMU's IDs cannot contain `@` or `/`, and its options escape a comma by doubling it.
+    let id = format!("blockd-{}", volume.replace('@', ".at.").replace('/', ".vol."));
+    let path = socket.replace(',', ",,");
     let chardev = format!("-chardev socket,id={id},path={path},reconnect-ms=200");
     let device = format!("-device vhost-user-blk-pci,chardev={id}");
     let memory =

@@ -65,6 +65,14 @@ fn driver_reads_writes_and_sees_growth_until_it_is_fenced() -> Result<()> {
     assert_eq!(reader.read(32 * MIB - 512, 512)?, [1; 512]);
     ensure_io_error(reader.write(0, &[2; 512]))?;
 
+    cluster.ctl("project create v")?;
+    cluster.ctl("volume clone v@s v/w")?;
+    let clone = cluster.json("volume attach v/w --vhost-user --node n2")?;
+    assert!(clone["serial"] == "v+w" && clone.string("qemu")?.contains(",id=blockd-v.vol.w,"), "{clone}");
+    assert!(clone.string("socket")?.ends_with("/vhost-user/v+w.sock"), "{clone}");
+    assert_eq!(Client::connect(clone.string("socket")?)?.read(32 * MIB - 512, 512)?, [1; 512]);
+    cluster.ctl("volume detach v/w --force --node n2")?;
+
     assert!(Client::connect(&socket).is_err(), "a second hypervisor");
     assert!(Client::connect(&cluster.attach("n3", "v")?).is_err(), "another node");
     assert!(listed(&cluster, "n3")?.string("last_error")?.contains("attached on node n1"));
