@@ -2,7 +2,7 @@
 //!
 //! | CSI | blockd |
 //! | --- | --- |
-//! | volume id | the volume's name |
+//! | volume id | the volume's name, including any `PROJECT/` |
 //! | snapshot id | the snapshot's id in hexadecimal, because deleting its volume changes its full name |
 //! | group snapshot id | the name that all members have, `csi-group-HASH` |
 //! | node id | `blockd:` and the name under which volumes are published to the host |
@@ -16,6 +16,10 @@ pub const DRIVER: &str = "csi.blockd.io";
 pub const SNAPSHOT_KEY: &str = "snapshot";
 /// The StorageClass parameter, and the entry of the volume context, with additional arguments for mkfs.
 pub const MKFS_OPTIONS_KEY: &str = "mkfsOptions";
+/// The StorageClass parameter that names the project of its volumes.
+pub const PROJECT_KEY: &str = "project";
+/// The longest name of a project with which every result of [`volume`] is a valid name.
+pub const PROJECT_MAX: usize = proto::limits::NAME_MAX - VERBATIM_MAX - "/".len();
 /// The entry of the volume context that says that the driver has created the volume empty, and for a file system.
 /// Kubernetes never hands such a volume to a pod as a raw device.
 pub const CREATED_EMPTY_KEY: &str = "createdEmpty";
@@ -33,11 +37,21 @@ const READERS_PREFIX: &str = "csi-readers-";
 /// Longer names are hashed, which leaves space for suffixes.
 const VERBATIM_MAX: usize = 63;
 
-/// Returns whether a volume or snapshot can have this name.
+/// Returns whether this is a valid name without a project.
 pub fn is_valid(name: &str) -> bool {
     (1..=proto::limits::NAME_MAX).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'))
         && !name.starts_with(['-', '.'])
+}
+
+/// Returns whether a volume can have this name, which is `VOLUME` or `PROJECT/VOLUME`.
+pub fn is_volume(name: &str) -> bool {
+    name.len() <= proto::limits::NAME_MAX && name.splitn(2, '/').all(is_valid)
+}
+
+/// Returns the id of the volume that a request calls `name`. Only the StorageClass can choose a project.
+pub fn volume(project: Option<&String>, name: &str) -> String {
+    project.map_or_else(|| object(name), |project| format!("{project}/{}", object(name)))
 }
 
 /// Returns the name of the volume or snapshot that a request calls `name`, which may be any text.
@@ -98,6 +112,16 @@ mod tests {
     fn names_from_kubernetes_are_kept() {
         let name = "pvc-0b5ad7a2-3c1e-4a56-9d53-6f1f0d7c8e21";
         assert_eq!(object(name), name);
+    }
+
+    #[test]
+    fn only_the_storage_class_chooses_the_project() {
+        assert_eq!(volume(Some(&"lab".into()), "pvc-1"), "lab/pvc-1");
+        assert!(is_valid(&volume(None, "lab/pvc-1")));
+        assert!(is_volume(&volume(Some(&"p".repeat(PROJECT_MAX)), &"v".repeat(VERBATIM_MAX))));
+        for id in ["/v", "lab/", "../v", "lab/..", "a/b/c", "lab/v@s"] {
+            assert!(!is_volume(id), "{id}");
+        }
     }
 
     #[test]

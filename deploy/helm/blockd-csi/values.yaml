@@ -28,8 +28,23 @@ storageClasses:
     volumeBindingMode: WaitForFirstConsumer
     allowVolumeExpansion: true
     mountOptions: []
-    # copies, minInSync, writeThrough, locality and mkfsOptions.
+    # copies, minInSync, writeThrough, locality, mkfsOptions, class, project and snapshotPolicy.
     parameters: {}
+
+# Further StorageClasses, with the same fields as above. Create their snapshot policies in blockd first.
+tiers:
+  enabled: false
+  classes:
+    - name: nvme-high-perf
+      parameters: {class: high-performance, snapshotPolicy: daily}
+    - name: nvme-standard
+      parameters: {class: standard, snapshotPolicy: weekly}
+    - name: nvme-bulk
+      parameters: {class: capacity, snapshotPolicy: monthly}
+
+# I/O limits that a claim can select and change, for example [{name: slow, parameters: {iops: 500}}]. The parameters are
+# iops, throughput and burst. This needs Kubernetes 1.34, which the provisioner and the resizer detect when they start.
+volumeAttributesClasses: []
 
 snapshots:
   # true, false, or "auto" to enable snapshots if the cluster has the VolumeSnapshot CRDs.

@@ -1,5 +1,6 @@
 //! The requests to metad, with their errors translated to the status codes of CSI.
 
+use super::parameters::Properties;
 use crate::{Result, names};
 use api::v1 as meta;
 use client::control::{Control, ControlError, Rpc, request_id};
@@ -15,9 +16,9 @@ fn status(error: ControlError) -> Status {
     let code = match detail.code {
         1007 => Code::NotFound,
         1008 => Code::AlreadyExists,
-        1006 | 1209 | 1210 | 1410 | 1411 => Code::InvalidArgument,
-        1201 | 1501 => Code::OutOfRange,
-        1207 | 1409 | 1602 => Code::ResourceExhausted,
+        1006 | 1209 | 1210 | 1410 | 1411 | 2700..=2702 => Code::InvalidArgument,
+        1201 | 1501 | 2704 => Code::OutOfRange,
+        1207 | 1409 | 1602 | 2705..=2707 => Code::ResourceExhausted,
         // These pass within seconds.
         1204 | 1206 | 1208 | 1401..=1405 => Code::Aborted,
         1001 | 1701 => Code::Unavailable,
@@ -62,7 +63,7 @@ impl Cluster {
 
     /// Returns a volume, even a retired one.
     pub async fn any_volume(&self, name: &str) -> Result<Option<meta::Volume>> {
-        if !names::is_valid(name) {
+        if !names::is_volume(name) {
             return Ok(None);
         }
         let request = meta::ShowVolumeRequest { name: name.into(), ..Default::default() };
@@ -109,6 +110,17 @@ impl Cluster {
             ..Default::default()
         };
         self.0.call(request, Rpc::resize_volume).await.map(drop).map_err(status)
+    }
+
+    pub async fn configure(&self, name: &str, properties: Properties) -> Result<()> {
+        let config = Some(meta::VolumeConfig { properties, ..Default::default() });
+        let request = meta::SetVolumeRequest {
+            name: name.into(),
+            config,
+            request_id: request_id(),
+            ..Default::default()
+        };
+        self.0.call(request, Rpc::set_volume).await.map(drop).map_err(status)
     }
 
     pub async fn retire(&self, name: &str) -> Result<()> {

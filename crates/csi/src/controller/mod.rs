@@ -82,7 +82,8 @@ impl v1::controller_server::Controller for Controller {
         &self,
         request: Request<v1::CreateVolumeRequest>,
     ) -> Result<Response<v1::CreateVolumeResponse>> {
-        let lock = Lock::Volume(names::object(&request.get_ref().name));
+        let v1::CreateVolumeRequest { name, parameters, .. } = request.get_ref();
+        let lock = Lock::Volume(names::volume(parameters.get(names::PROJECT_KEY), name));
         self.run("CreateVolume", lock, request, volumes::create).await
     }
 
@@ -100,6 +101,14 @@ impl v1::controller_server::Controller for Controller {
     ) -> Result<Response<v1::ControllerExpandVolumeResponse>> {
         let lock = Lock::Volume(request.get_ref().volume_id.clone());
         self.run("ControllerExpandVolume", lock, request, volumes::expand).await
+    }
+
+    async fn controller_modify_volume(
+        &self,
+        request: Request<v1::ControllerModifyVolumeRequest>,
+    ) -> Result<Response<v1::ControllerModifyVolumeResponse>> {
+        let lock = Lock::Volume(request.get_ref().volume_id.clone());
+        self.run("ControllerModifyVolume", lock, request, volumes::modify).await
     }
 
     async fn validate_volume_capabilities(
@@ -182,6 +191,7 @@ impl v1::controller_server::Controller for Controller {
             rpc::Type::ExpandVolume,
             rpc::Type::ListVolumesPublishedNodes,
             rpc::Type::SingleNodeMultiWriter,
+            rpc::Type::ModifyVolume,
         ];
         let capabilities = kinds.map(|kind| v1::ControllerServiceCapability {
             r#type: Some(Type::Rpc(Rpc { r#type: kind.into() })),

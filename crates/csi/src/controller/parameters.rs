@@ -1,9 +1,10 @@
-//! The parameters of a StorageClass, and the requested size.
+//! The parameters of a StorageClass and of a VolumeAttributesClass, and the requested size.
 
-use crate::names::MKFS_OPTIONS_KEY;
+use crate::names::{self, MKFS_OPTIONS_KEY, PROJECT_KEY, PROJECT_MAX};
 use crate::{Result, v1};
 use api::v1 as meta;
-use proto::limits::{COPIES_MAX, VOLUME_SIZE_MAX};
+use proto::limits::{COPIES_MAX, NAME_MAX, VOLUME_SIZE_MAX};
+use proto::names::project_of;
 use std::collections::HashMap;
 use tonic::Status;
 
@@ -13,9 +14,30 @@ pub const KUBERNETES_PREFIX: &str = "csi.storage.k8s.io/";
 const DEFAULT_COPIES: u32 = 3;
 const SIZE_STEP: u64 = 1 << 20;
 const DEFAULT_SIZE: u64 = 1 << 30;
+/// The parameters of a VolumeAttributesClass. They are properties of the volume, whose values metad checks.
+const MUTABLE_KEYS: [&str; 3] = ["iops", "throughput", "burst"];
+
+/// The keys and values of a volume's properties in blockd.
+pub type Properties = HashMap<String, String>;
+
+/// Returns the properties that the parameters of a VolumeAttributesClass set.
+pub fn parse_mutable(entries: &HashMap<String, String>) -> Result<Properties> {
+    let own = entries.iter().filter(|(key, _)| !key.starts_with(KUBERNETES_PREFIX));
+    own.map(|(key, value)| match MUTABLE_KEYS.contains(&key.as_str()) {
+        true => Ok((key.clone(), value.clone())),
+        false => Err(Status::invalid_argument(format!(
+            "the parameter {key} is unknown; the parameters of a VolumeAttributesClass are {}",
+            MUTABLE_KEYS.join(", ")
+        ))),
+    })
+    .collect()
+}
 
 #[derive(Default, Debug)]
 pub struct Parameters {
+    pub project: Option<String>,
+    pub class: Option<String>,
+    pub snapshot_policy: Option<String>,
     pub copies: Option<u32>,
     pub min_in_sync: Option<u32>,
     pub write_through: bool,
@@ -37,7 +59,14 @@ impl Parameters {
                 let count = value.parse().ok().filter(|count| (1..=COPIES_MAX.into()).contains(count));
                 count.ok_or_else(|| invalid(&format!("a number from 1 to {COPIES_MAX}")))
             };
+            let name = |max: usize| match names::is_valid(value) && value.len() <= max {
+                true => Ok(Some(value.clone())),
+                false => Err(invalid(&format!("a name of at most {max} characters"))),
+            };
             match (key.as_str(), value.as_str()) {
+                (PROJECT_KEY, _) => parsed.project = name(PROJECT_MAX)?,
+                ("class", _) => parsed.class = name(NAME_MAX)?,
+                ("snapshotPolicy", _) => parsed.snapshot_policy = name(NAME_MAX)?,
                 ("copies", _) => parsed.copies = Some(count()?),
                 ("minInSync", _) => parsed.min_in_sync = Some(count()?),
                 ("writeThrough", _) => {
@@ -50,7 +79,8 @@ impl Parameters {
                 _ => {
                     return Err(Status::invalid_argument(format!(
                         "the parameter {key} is unknown; the known parameters are copies, minInSync, \
-                         writeThrough, locality, {MKFS_OPTIONS_KEY} and {KUBERNETES_PREFIX}*"
+                         writeThrough, locality, {MKFS_OPTIONS_KEY}, class, {PROJECT_KEY}, snapshotPolicy and \
+                         {KUBERNETES_PREFIX}*"
                     )));
                 }
             }
@@ -58,7 +88,34 @@ impl Parameters {
         Ok(parsed)
     }
 
-    /// Returns the number of copies that a new volume gets.
+    /// Returns the configuration of a new volume that also has the properties `mutable`.
+    pub fn config(&self, mutable: &Properties) -> meta::VolumeConfig {
+        // Without a class, a clone would take the class and the limits of its source. In a project it must, because
+        // `none` would override the project's class.
+        let class = self.class.clone().or_else(|| self.project.is_none().then(|| "none".into()));
+        let own = [("class", class), ("snapshot_policy", self.snapshot_policy.clone())];
+        let own = own.into_iter().filter_map(|(key, value)| Some((key.into(), value?)));
+        meta::VolumeConfig { properties: own.chain(mutable.clone()).collect(), ..Default::default() }
+    }
+
+    /// Returns the `copies` for the request that clones `source`. With 0, the clone takes the copies of its class or
+    /// project if they have any, and all other replication settings from its source.
+    pub fn copies_of_clone(&self, source: &meta::Volume, nodes: &[meta::StorageNode]) -> Result<u32> {
+        let may_inherit = self.class.is_some() || self.project.is_some();
+        if !may_inherit || self.copies.is_some() || self.min_in_sync.is_some() {
+            Ok(self.effective_copies(nodes))
+        } else if self.write_through == source.write_through {
+            Ok(0)
+        } else {
+            Err(Status::invalid_argument(format!(
+                "writeThrough is {} for the source {}; to give a copy another value, a StorageClass with a class or \
+                 a project must also have the parameter copies",
+                source.write_through, source.name
+            )))
+        }
+    }
+
+    /// Returns the number of copies that a new volume gets, unless its class or project sets them.
     pub fn effective_copies(&self, nodes: &[meta::StorageNode]) -> u32 {
         let with_drives = nodes.iter().filter(|node| node.capacity > 0).count();
         match (self.copies, self.min_in_sync) {
@@ -70,7 +127,12 @@ impl Parameters {
 
     /// Describes the first setting of `volume` that contradicts these parameters.
     pub fn conflict(&self, volume: &meta::Volume) -> Option<String> {
-        if self.copies.is_some_and(|copies| copies != volume.copies) {
+        let class = if volume.class.is_empty() { "none" } else { &volume.class };
+        if self.project.as_deref() != project_of(&volume.name) {
+            Some(format!("project is {}", project_of(&volume.name).unwrap_or("not set")))
+        } else if self.class.as_ref().is_some_and(|wanted| wanted != class) {
+            Some(format!("class is {class}"))
+        } else if self.copies.is_some_and(|copies| copies != volume.copies) {
             Some(format!("copies is {}", volume.copies))
         } else if self.min_in_sync.is_some_and(|minimum| minimum != volume.min_in_sync) {
             Some(format!("minInSync is {}", volume.min_in_sync))
@@ -136,6 +198,7 @@ mod tests {
         assert!(parse("replicas", "2").unwrap_err().message().contains("copies, minInSync"));
         assert!(parse("copies", "0").unwrap_err().message().contains("from 1 to 5"));
         assert!(parse("locality", "strict").unwrap_err().message().contains("preferred or required"));
+        assert!(parse("project", "../lab").unwrap_err().message().contains("a name of at most 64"));
         assert!(parse("csi.storage.k8s.io/pvc/name", "data").is_ok());
     }
 

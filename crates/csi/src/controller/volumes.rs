@@ -1,7 +1,7 @@
-//! Creates, grows, lists and deletes volumes.
+//! Creates, grows, modifies, lists and deletes volumes.
 
 use super::cluster::{Cluster, found, retry_on};
-use super::parameters::{Parameters, SizeRange};
+use super::parameters::{Parameters, Properties, SizeRange, parse_mutable};
 use super::{page, publications, snapshots};
 use crate::access::Access;
 use crate::v1::volume_content_source::Type as Source;
@@ -17,15 +17,27 @@ struct NewVolume {
     /// The size that the file system needs.
     minimum_size: u64,
     parameters: Parameters,
+    mutable: Properties,
     source: Option<Source>,
 }
 
+/// The present name and the size of what a request clones. Deleting a volume that has snapshots renames it.
+#[derive(PartialEq)]
+struct Origin {
+    volume: String,
+    /// Empty for the volume's current contents.
+    snapshot: String,
+    size: u64,
+}
+
 pub async fn create(cluster: Cluster, request: v1::CreateVolumeRequest) -> Result<v1::CreateVolumeResponse> {
+    let parameters = Parameters::parse(&request.parameters)?;
     let new = NewVolume {
-        name: names::object(required("name", &request.name)?),
+        name: names::volume(parameters.project.as_ref(), required("name", &request.name)?),
         minimum_size: minimum_size(&request.volume_capabilities)?,
         range: SizeRange::parse(request.capacity_range)?,
-        parameters: Parameters::parse(&request.parameters)?,
+        parameters,
+        mutable: parse_mutable(&request.mutable_parameters)?,
         source: request.volume_content_source.clone().and_then(|source| source.r#type),
     };
     let nodes = cluster.nodes().await?;
@@ -33,7 +45,8 @@ pub async fn create(cluster: Cluster, request: v1::CreateVolumeRequest) -> Resul
         Some(existing) => new.check_existing(&cluster, &existing).await?,
         None => {
             let near = new.home_node(request.accessibility_requirements.as_ref(), &nodes)?;
-            let result = new.create(&cluster, near, &nodes).await;
+            let result =
+                new.create(&cluster, near, &nodes).await.map_err(|error| explain_limits(&new.name, error));
             // The request of a driver that was killed can still take effect. If that is not what took the name, the
             // volume belongs to another user.
             if result.as_ref().is_err_and(|error| error.code() == Code::AlreadyExists)
@@ -63,6 +76,19 @@ pub async fn create(cluster: Cluster, request: v1::CreateVolumeRequest) -> Resul
         accessible_topology,
     };
     Ok(v1::CreateVolumeResponse { volume: Some(volume) })
+}
+
+/// Rewords the denial of a call that would set the limits of `volume`. The driver has looked the name up before, so it
+/// is within the driver's reach. Kubernetes takes INVALID_ARGUMENT to mean that the user must change the request.
+fn explain_limits(volume: &str, error: Status) -> Status {
+    match proto::names::project_of(volume) {
+        Some(project) if error.code() == Code::PermissionDenied => Status::invalid_argument(format!(
+            "E2101: volume {volume} is in project {project}, whose limits only an administrator of the blockd cluster \
+             may set; use no VolumeAttributesClass and no class that allows more than the project's, or ask for \
+             `blockctl volume set {volume} KEY=VALUE`"
+        )),
+        _ => error,
+    }
 }
 
 /// Validates the capabilities, and returns the size that they need.
@@ -100,15 +126,9 @@ impl NewVolume {
         let (name, request_id) = (self.name.clone(), request_id());
         let (min_in_sync, write_through) =
             (self.parameters.min_in_sync.unwrap_or(0), self.parameters.write_through);
-        let (source, snapshot, source_size) = match &self.source {
-            Some(Source::Volume(source)) => {
-                let volume = cluster.volume(&source.volume_id).await?;
-                (volume.name, String::new(), volume.size)
-            }
-            Some(Source::Snapshot(source)) => {
-                let snapshot = snapshots::find(cluster, &source.snapshot_id).await?;
-                (snapshot.volume, snapshot.name, snapshot.size)
-            }
+        let config = Some(self.parameters.config(&self.mutable));
+        let origin = self.origin(cluster).await?;
+        let result = match &origin {
             None => {
                 let size = self.range.or_default().choose(self.minimum_size)?;
                 let copies = self.parameters.copies.unwrap_or(0);
@@ -120,26 +140,52 @@ impl NewVolume {
                     write_through,
                     near,
                     request_id,
+                    config,
                     ..Default::default()
                 };
-                return cluster.create(request).await;
+                cluster.create(request).await
+            }
+            Some(Origin { volume, snapshot, size }) => {
+                let renamed = || Status::aborted(format!("volume {volume} has just been deleted"));
+                let source = cluster.any_volume(volume).await?.ok_or_else(renamed)?;
+                let request = meta::CloneVolumeRequest {
+                    source: volume.clone(),
+                    snapshot: snapshot.clone(),
+                    name,
+                    size: self.range.choose(self.minimum_size.max(*size))?,
+                    copies: self.parameters.copies_of_clone(&source, nodes)?,
+                    min_in_sync,
+                    write_through,
+                    fail_when_degraded: false,
+                    near,
+                    request_id,
+                    config,
+                };
+                cluster.create_clone(request).await
             }
         };
-        let request = meta::CloneVolumeRequest {
-            source,
-            snapshot,
-            name,
-            size: self.range.choose(source_size.max(self.minimum_size))?,
-            // With 0, the clone would take the source's settings instead of those of its own StorageClass.
-            copies: self.parameters.effective_copies(nodes),
-            min_in_sync,
-            write_through,
-            fail_when_degraded: false,
-            near,
-            request_id,
-            config: None,
-        };
-        retry_on(Code::NotFound, cluster.create_clone(request).await)
+        match result {
+            // If the source is still there, then a class, project or policy of the StorageClass is missing.
+            Err(error) if error.code() == Code::NotFound && self.origin(cluster).await? == origin => {
+                Err(Status::invalid_argument(error.message()))
+            }
+            result => retry_on(Code::NotFound, result),
+        }
+    }
+
+    /// Looks up the source of the request, if it has one.
+    async fn origin(&self, cluster: &Cluster) -> Result<Option<Origin>> {
+        Ok(match &self.source {
+            Some(Source::Volume(source)) => {
+                let volume = cluster.volume(&source.volume_id).await?;
+                Some(Origin { volume: volume.name, snapshot: String::new(), size: volume.size })
+            }
+            Some(Source::Snapshot(source)) => {
+                let snapshot = snapshots::find(cluster, &source.snapshot_id).await?;
+                Some(Origin { volume: snapshot.volume, snapshot: snapshot.name, size: snapshot.size })
+            }
+            None => None,
+        })
     }
 
     /// Fails unless `existing` could be the result of this request.
@@ -194,18 +240,37 @@ pub async fn expand(
     Ok(v1::ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required: true })
 }
 
+pub async fn modify(
+    cluster: Cluster,
+    request: v1::ControllerModifyVolumeRequest,
+) -> Result<v1::ControllerModifyVolumeResponse> {
+    let name = required("volume_id", &request.volume_id)?;
+    let properties = parse_mutable(&request.mutable_parameters)?;
+    cluster.volume(name).await?;
+    if !properties.is_empty() {
+        cluster.configure(name, properties).await.map_err(|error| explain_limits(name, error))?;
+    }
+    Ok(v1::ControllerModifyVolumeResponse {})
+}
+
 pub async fn validate(
     cluster: Cluster,
     request: v1::ValidateVolumeCapabilitiesRequest,
 ) -> Result<v1::ValidateVolumeCapabilitiesResponse> {
-    let v1::ValidateVolumeCapabilitiesRequest { volume_id, volume_context, volume_capabilities, parameters } =
-        request;
+    let v1::ValidateVolumeCapabilitiesRequest {
+        volume_id,
+        volume_context,
+        volume_capabilities,
+        parameters,
+        mutable_parameters,
+    } = request;
     required("volume_id", &volume_id)?;
     if volume_capabilities.is_empty() {
         return Err(missing("volume_capabilities"));
     }
     let volume = cluster.volume(&volume_id).await?;
-    let conflict = match (minimum_size(&volume_capabilities), Parameters::parse(&parameters)) {
+    let parsed = parse_mutable(&mutable_parameters).and_then(|_| Parameters::parse(&parameters));
+    let conflict = match (minimum_size(&volume_capabilities), parsed) {
         (Err(error), _) | (_, Err(error)) => Some(error.message().to_owned()),
         (Ok(size), _) if size > volume.size => Some(format!("the file system needs {size} bytes")),
         (_, Ok(parsed)) => parsed.conflict(&volume).filter(|_| !parameters.is_empty()),
@@ -214,6 +279,7 @@ pub async fn validate(
         volume_context,
         volume_capabilities,
         parameters,
+        mutable_parameters,
     };
     Ok(v1::ValidateVolumeCapabilitiesResponse {
         confirmed: conflict.is_none().then_some(confirmed),

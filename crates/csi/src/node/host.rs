@@ -64,7 +64,7 @@ impl<'a> Staging<'a> {
                 created_empty: volume_context.contains_key(names::CREATED_EMPTY_KEY),
             },
         };
-        if !names::is_valid(volume) {
+        if !names::is_volume(volume) {
             return Err(Status::not_found(format!("volume {volume} does not exist")));
         }
         if staging.access.read_only && staging.snapshot.is_none() {
@@ -227,7 +227,7 @@ impl Host {
     }
 
     fn device(&self, volume: &str) -> Result<Option<Device>> {
-        if names::is_valid(volume) { self.mapper.get(volume).map_err(status) } else { Ok(None) }
+        if names::is_volume(volume) { self.mapper.get(volume).map_err(status) } else { Ok(None) }
     }
 
     pub fn publish(&self, request: &v1::NodePublishVolumeRequest) -> Result<v1::NodePublishVolumeResponse> {

@@ -246,7 +246,7 @@ impl<'a> Worker<'a> {
     pub fn mapped(&self) -> Vec<String> {
         let entries = fs::read_dir(self.admin_socket.with_file_name("map")).into_iter().flatten().flatten();
         let mappings = entries.filter(|entry| entry.path().join("state.json").exists());
-        mappings.map(|entry| entry.file_name().display().to_string()).collect()
+        mappings.map(|entry| entry.file_name().display().to_string().replace(':', "/")).collect()
     }
 }
 

@@ -5,4 +5,5 @@ mod harness;
 mod lifecycle;
 mod long;
 mod objects;
+mod projects;
 mod requests;

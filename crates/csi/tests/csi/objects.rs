@@ -21,6 +21,7 @@ fn objects_behave_as_kubernetes_expects() -> Result<()> {
     access_modes(&cluster, &controller, &first, &second).context("access modes")?;
     readers_need_a_replayed_journal(&controller, &first).context("journal")?;
     parameters_and_topology(&cluster, &controller, &second).context("parameters")?;
+    crate::projects::check(&cluster, &controller, &first)?;
     check_empty(&cluster, &[&first, &second])?;
     other_volumes_are_out_of_reach(&cluster, &controller, &first).context("credential")?;
     health_and_metrics(&cluster, &controller, &first).context("health")?;

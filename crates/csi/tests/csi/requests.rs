@@ -56,6 +56,8 @@ calls! {
     ControllerClient.list_snapshots(ListSnapshotsRequest) -> ListSnapshotsResponse;
     ControllerClient.controller_expand_volume(ControllerExpandVolumeRequest)
         -> ControllerExpandVolumeResponse;
+    ControllerClient.controller_modify_volume(ControllerModifyVolumeRequest)
+        -> ControllerModifyVolumeResponse;
     GroupControllerClient.create_volume_group_snapshot(CreateVolumeGroupSnapshotRequest)
         -> CreateVolumeGroupSnapshotResponse;
     GroupControllerClient.delete_volume_group_snapshot(DeleteVolumeGroupSnapshotRequest)

@@ -1,4 +1,8 @@
-{{- range .Values.storageClasses }}
+{{- $classes := .Values.storageClasses | default list }}
+{{- if (.Values.tiers).enabled }}
+{{- $classes = concat $classes .Values.tiers.classes }}
+{{- end }}
+{{- range $classes }}
 ---
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -20,6 +24,21 @@ parameters:
   csi.storage.k8s.io/fstype: {{ .fsType | default "ext4" }}
   {{- range $key, $value := .parameters }}
   {{ $key }}: {{ toString $value | quote }}
+  {{- end }}
+{{- end }}
+
+{{- range .Values.volumeAttributesClasses }}
+---
+apiVersion: storage.k8s.io/v1
+kind: VolumeAttributesClass
+metadata:
+  name: {{ .name | quote }}
+  labels: {{- include "blockd.labels" $ | nindent 4 }}
+driverName: {{ include "blockd.driver" $ }}
+parameters:
+  {{- range $key, $value := .parameters }}
+  {{- /* Helm reads numbers as floats, and would print a million as 1e+06. */}}
+  {{ $key }}: {{ kindIs "string" $value | ternary $value (int64 $value) | quote }}
   {{- end }}
 {{- end }}
 
