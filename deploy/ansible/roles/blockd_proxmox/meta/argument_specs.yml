@@ -13,6 +13,8 @@ argument_specs:
         type: str
         default: blockd
       blockd_proxmox_options:
-        description: Options of `pvesm add`, such as `blockd-copies` or `nodes`. Other options keep their values.
+        description:
+          - Options of `pvesm add`, such as `blockd-class`, `blockd-copies` or `nodes`. Other options keep their values.
+          - The class and the project must exist. `blockd-project` and `blockd-prefix` cannot be changed later.
         type: dict
         default: {}

@@ -12,8 +12,8 @@ PVE::Storage::Custom::BlockdPlugin - Proxmox VE storage on a blockd cluster
 
 Each Proxmox VE volume is a blockd volume of the same name. The plugin keeps no state of its own,
 and does its work by running C<blockctl>. In this file, C<$volname> is the name in Proxmox VE,
-C<$volume> is the name in blockd, which may have a prefix, and C<$export> is a volume or
-C<VOLUME@SNAPSHOT>.
+C<$volume> is the name in blockd, which may have a project and a prefix, and C<$export> is a volume
+or C<VOLUME@SNAPSHOT>.
 
 A template is always read through its snapshot C<__base__>, which any number of nodes can open. As
 with LVM-thin, the name of a linked clone does not mention its template. A deleted template stays in
@@ -69,8 +69,10 @@ push @PVE::Storage::Plugin::SHARED_STORAGE, 'blockd';
 
 # Names
 
+# Returns what precedes the names of Proxmox VE in blockd, which is [PROJECT/][PREFIX.].
 my sub prefix($scfg) {
-    return defined($scfg->{'blockd-prefix'}) ? "$scfg->{'blockd-prefix'}." : '';
+    my ($project, $prefix) = $scfg->@{qw(blockd-project blockd-prefix)};
+    return (defined($project) ? "$project/" : '') . (defined($prefix) ? "$prefix." : '');
 }
 
 my sub volume_name($scfg, $volname) {
@@ -125,8 +127,9 @@ my sub size_option($bytes) {
     return sprintf('--size=%d', max(MIN_VOLUME_BYTES, ceil($bytes / SECTOR_BYTES) * SECTOR_BYTES));
 }
 
-my sub copies_option($scfg) {
-    return map { "--copies=$_" } $scfg->{'blockd-copies'} // ();
+my sub volume_options($scfg) {
+    return map { "--$_=" . $scfg->{"blockd-$_"} }
+        grep { defined($scfg->{"blockd-$_"}) } qw(class copies);
 }
 
 # Configuration
@@ -146,17 +149,25 @@ sub plugindata($class, @) {
         content => [{ map { $_ => 1 } @content }, { images => 1, rootdir => 1 }],
         format => [{ raw => 1 }, 'raw'],
         meta => { 'display-name' => 'blockd' },
-        'advanced-properties' => { 'blockd-kernel' => 1, 'blockd-prefix' => 1 },
+        'advanced-properties' => { map { ("blockd-$_" => 1) } qw(kernel prefix project) },
         'sensitive-properties' => {},
     };
 }
 
 sub properties(@) {
     return {
+        'blockd-class' => {
+            title => 'Class',
+            description => 'The blockd class of new volumes, which can set their pool, copies and'
+                . ' I/O limits.',
+            type => 'string',
+            pattern => '[A-Za-z0-9_][A-Za-z0-9_.-]*',
+            maxLength => 128,
+        },
         'blockd-copies' => {
             title => 'Copies',
-            description => 'Number of copies of new volumes. By default three, or one per node'
-                . ' while fewer nodes have drives.',
+            description => 'Number of copies of new volumes. By default that of the class or'
+                . ' project, or else three, or one per node while fewer nodes have drives.',
             type => 'integer',
             minimum => 1,
             maximum => 5,
@@ -175,31 +186,52 @@ sub properties(@) {
             pattern => '[A-Za-z0-9][A-Za-z0-9_-]*',
             maxLength => 32,
         },
+        'blockd-project' => {
+            title => 'Project',
+            description => 'The blockd project that owns the volumes. Its quota is the size of'
+                . ' the storage.',
+            type => 'string',
+            pattern => '[A-Za-z0-9_][A-Za-z0-9_.-]*',
+            maxLength => 32,
+        },
     };
 }
 
 sub options(@) {
-    my @optional = qw(nodes disable shared content bwlimit blockd-copies blockd-kernel);
+    my @optional = qw(nodes disable shared content bwlimit blockd-class blockd-copies blockd-kernel);
     return {
         (map { $_ => { optional => 1 } } @optional),
-        'blockd-prefix' => { optional => 1, fixed => 1 },
+        (map { $_ => { optional => 1, fixed => 1 } } qw(blockd-prefix blockd-project)),
     };
+}
+
+# Without this, a misspelled name would be noticed only when the first disk is created.
+my sub check_definitions($storeid, $scfg) {
+    for my $kind (qw(project class)) {
+        my $name = $scfg->{"blockd-$kind"} // next;
+        blockctl("use $kind $name for storage '$storeid'", [$kind, 'show', $name]);
+    }
+    return;
 }
 
 sub on_add_hook($class, $storeid, $scfg, @) {
     # A storage without a prefix would take these volumes for disks of the guest with that number.
     die "blockd: the prefix of storage '$storeid' looks like the name of a disk;"
         . " fix: choose a --blockd-prefix that does not start with vm- or base-\n"
-        if prefix($scfg) =~ /^(?:vm|base)-/;
+        if ($scfg->{'blockd-prefix'} // '') =~ /^(?:vm|base)-/;
 
     # Each storage would list the other's disks as unreferenced, and offer to delete them.
     my $storages = PVE::Storage::config()->{ids};
     for my $id (grep { $_ ne $storeid && $storages->{$_}->{type} eq 'blockd' } keys %$storages) {
         die "blockd: storage '$storeid' would contain the same volumes as '$id';"
-            . " fix: give it another --blockd-prefix\n"
+            . " fix: give it another --blockd-prefix or --blockd-project\n"
             if prefix($storages->{$id}) eq prefix($scfg);
     }
-    return;
+    return check_definitions($storeid, $scfg);
+}
+
+sub on_update_hook($class, $storeid, $changes, @) {
+    return check_definitions($storeid, $changes);
 }
 
 # The storage
@@ -221,28 +253,47 @@ sub cluster_lock_storage($class, $storeid, $shared, $timeout, $function, @parame
     return scalar($function->(@parameters));
 }
 
-my $last_status;
+my %last_status;
 
-sub status($class, $storeid, $scfg, @) {
-    my $action = "get the status of storage '$storeid'";
-    if (my $list = eval { blockctl($action, [qw(drive list)], timeout => $STATUS_TIMEOUT) }) {
-        $last_status = { time => now(), drives => $list->{drives} };
-    } elsif (!$last_status || now() - $last_status->{time} > STATUS_MAX_AGE) {
+# Returns the output of a blockctl command, or its recent output if the command fails.
+my sub query_status($storeid, @args) {
+    my ($action, $last) = ("get the status of storage '$storeid'", $last_status{"@args"});
+    if (my $output = eval { blockctl($action, \@args, timeout => $STATUS_TIMEOUT) }) {
+        $last = $last_status{"@args"} = { time => now(), output => $output };
+    } elsif (!$last || now() - $last->{time} > STATUS_MAX_AGE) {
         die $@;
     }
+    return $last->{output};
+}
 
+# Returns the bytes of a size as blockd formats a property, such as 2TiB, or undef for "none".
+my sub parse_size($text) {
+    my ($number, $unit, $binary) = $text =~ /^([0-9]+)([KMGTP]?)(i?)B\z/ or return undef;
+    return $number * ($binary ? 1024 : 1000)**($unit ? 1 + index('KMGTP', $unit) : 0);
+}
+
+sub status($class, $storeid, $scfg, @) {
     # Drives that are down report no usage.
-    my @drives = grep { $_->{state} =~ /^(?:up|draining)\z/ } $last_status->{drives}->@*;
+    my @drives = grep { $_->{state} =~ /^(?:up|draining)\z/ }
+        query_status($storeid, qw(drive list))->{drives}->@*;
     my $nodes = uniq(map { $_->{node} } @drives) or return (0, 0, 0, 1);
     my $copies = min($scfg->{'blockd-copies'} // DEFAULT_COPIES, $nodes);
     my $total = int(sum0(map { $_->{capacity_bytes} } @drives) / $copies);
     my $used = min($total, int(sum0(map { $_->{used_bytes} } @drives) / $copies));
-    return ($total, $total - $used, $used, 1);
+
+    my $name = $scfg->{'blockd-project'};
+    my $project = defined($name) ? query_status($storeid, qw(project show), $name) : {};
+    my $quota = parse_size($project->{properties}->{quota} // 'none');
+    return ($total, $total - $used, $used, 1) if !defined($quota);
+
+    # A quota counts the sizes of the volumes, and may exceed what the drives can hold.
+    my $provisioned = min($quota, $project->{provisioned_bytes});
+    return ($quota, min($quota - $provisioned, $total - $used), $provisioned, 1);
 }
 
 sub get_identity($class, $scfg, $storeid, @) {
     my $status = blockctl("identify storage '$storeid'", [qw(cluster status)]);
-    return join('/', $status->{cluster}, $scfg->{'blockd-prefix'} // ());
+    return join('/', $status->{cluster}, grep { length } prefix($scfg) =~ s/\.\z//r);
 }
 
 # Volumes
@@ -284,7 +335,7 @@ sub volume_has_feature($class, $scfg, $feature, $storeid, $volname, $snapname = 
 
 sub alloc_image($class, $storeid, $scfg, $vmid, $format, $volname, $kib, @) {
     die "unsupported format '$format' - blockd volumes are raw\n" if $format ne 'raw';
-    my @options = (size_option($kib * 1024), copies_option($scfg));
+    my @options = (size_option($kib * 1024), volume_options($scfg));
     my $command = sub($name) { ("create volume $name", [qw(volume create), $name, @options]) };
     return create_named($storeid, $scfg, $vmid, $volname, $command);
 }
@@ -336,7 +387,9 @@ sub clone_image($class, $scfg, $storeid, $volname, $vmid, $snapname = undef, @) 
     die "blockd: cannot clone volume $source: it is neither a template nor a snapshot;"
         . " fix: create a full clone\n"
         if $source !~ /\@/;
-    my $command = sub($volume) { ("clone $source", [qw(volume clone), $source, $volume]) };
+    # Without a class, a clone is configured like its source.
+    my @options = defined($scfg->{'blockd-class'}) ? volume_options($scfg) : ();
+    my $command = sub($name) { ("clone $source", [qw(volume clone), $source, $name, @options]) };
     return create_named($storeid, $scfg, $vmid, undef, $command);
 }
 
@@ -486,7 +539,8 @@ sub volume_import(
 ) {
     check_stream_format($volname, $format, $base, $with);
     my $vmid = ($class->parse_volname($volname))[2];
-    my @options = ('--size=' . PVE::Storage::Plugin::read_common_header($fh), copies_option($scfg));
+    my $size = PVE::Storage::Plugin::read_common_header($fh);
+    my @options = ("--size=$size", volume_options($scfg));
 
     # blockctl creates the volume before it reads any data, so another name can still be tried.
     my $import = sub($name) {

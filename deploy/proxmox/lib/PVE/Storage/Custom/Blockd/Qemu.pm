@@ -55,7 +55,7 @@ my sub disks_of($vmid) {
     my @disks;
     for my $node (monitor($vmid, 'query-named-block-nodes', flat => \1)->@*) {
         next if $node->{drv} ne 'nbd';
-        my ($volume) = $node->{file} =~ m{^nbd\+unix:///([\w.-]+)\?socket=\Q$NBD_SOCKET\E\z}
+        my ($volume) = $node->{file} =~ m{^nbd\+unix:///([\w./-]+)\?socket=\Q$NBD_SOCKET\E\z}
             or next;
         push @disks, { vmid => $vmid, node => $node->{'node-name'}, volume => $volume };
     }
