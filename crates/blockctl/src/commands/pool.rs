@@ -117,7 +117,8 @@ impl Command {
             Command::List => Ok(format_list(&list(context).await?)),
             Command::Show { pool } => show(context, &pool).await,
             Command::Create { pool, drives, options } => {
-                let what = format!("pool {pool} with {}", count(drives.len(), "drive"));
+                let with = text_if(!drives.is_empty(), format!(" with {}", count(drives.len(), "drive")));
+                let what = format!("pool {pool}{with}");
                 let request = v1::AssignDrivesRequest { create: true, ..request(&pool) };
                 options.run(context, request, &drives, ["create", "Created", &what]).await
             }
@@ -133,7 +134,9 @@ impl Command {
             Command::Delete { pool } => {
                 let change = context.change(&format!("delete pool {pool}"))?;
                 let done = Output::message("pool.delete/1", format!("Deleted pool {pool}"));
-                change.send(v1::DeletePoolRequest { name: pool, request_id: request_id() }, Rpc::delete_pool).await?;
+                change
+                    .send(v1::DeletePoolRequest { name: pool, request_id: request_id() }, Rpc::delete_pool)
+                    .await?;
                 Ok(change.report(done))
             }
         }
@@ -154,8 +157,11 @@ impl AssignOptions {
         }
         (request.keep_data, request.request_id) = (self.keep_data, request_id());
         let change = context.change(&format!("{verb} {object}"))?;
-        let Some(response) = change.send(request, Rpc::assign_drives).await? else { return Ok(change.preview()) };
-        let texts = [format!("{past} {object}"), format!("{past} {object}. Replicas of other pools are moving off")];
+        let Some(response) = change.send(request, Rpc::assign_drives).await? else {
+            return Ok(change.preview());
+        };
+        let texts =
+            [format!("{past} {object}"), format!("{past} {object}. Replicas of other pools are moving off")];
         self.wait.finish(change.control(), &format!("pool.{verb}/1"), response.job, texts).await
     }
 }
@@ -177,7 +183,8 @@ fn format_list(pools: &[v1::Pool]) -> Output {
     let rows = pools.iter().map(|pool| {
         let capacity = pool.capacity.clone().unwrap_or_default();
         let counts = [pool.drives.len().to_string(), pool.volumes.to_string()];
-        let sizes = [capacity.raw, capacity.stored, capacity.usable_free, capacity.provisioned].map(format_size);
+        let sizes =
+            [capacity.raw, capacity.stored, capacity.usable_free, capacity.provisioned].map(format_size);
         [pool.name.clone(), pool.media.join(",")].into_iter().chain(counts).chain(sizes)
     });
     let text = table(&["NAME", "MEDIA", "DRIVES", "VOLUMES", "RAW", "STORED", "FREE", "PROVISIONED"], rows);
@@ -193,7 +200,11 @@ async fn show(context: &Context, name: &str) -> Result<Output> {
         format!("{id} on {} at {} ({}, {used} of {capacity})", drive.node_name, drive.path, drive.state)
     });
     let capacity = pool.capacity.clone().unwrap_or_default();
-    let free = format!("{} with {} of each chunk", format_size(capacity.usable_free), count(capacity.copies, "replica"));
+    let free = format!(
+        "{} with {} of each chunk",
+        format_size(capacity.usable_free),
+        count(capacity.copies, "replica")
+    );
     let text = details(&[
         ("Pool", pool.name.clone()),
         ("Media", pool.media.join(", ")),
@@ -236,7 +247,9 @@ impl SetMedia {
         let object = format!("the media type of drive {} to {}", drive_id(drive), self.media);
         let change = context.change(&format!("set {object}"))?;
         let media = text_if(self.media != "auto", self.media.clone());
-        change.send(v1::SetDriveMediaRequest { drive, media, request_id: request_id() }, Rpc::set_drive_media).await?;
+        change
+            .send(v1::SetDriveMediaRequest { drive, media, request_id: request_id() }, Rpc::set_drive_media)
+            .await?;
         Ok(change.report(Output::message("drive.media/1", format!("Set {object}"))))
     }
 }
@@ -281,7 +294,9 @@ impl Move {
             all_zones: self.all_zones,
             request_id: request_id(),
         };
-        let Some(response) = change.send(request, Rpc::move_volume).await? else { return Ok(change.preview()) };
+        let Some(response) = change.send(request, Rpc::move_volume).await? else {
+            return Ok(change.preview());
+        };
         let show = v1::ShowVolumeRequest { name: name.clone(), ..Default::default() };
         let volume = change.control().call(show, Rpc::show_volume).await?.volume.unwrap_or_default();
         let placement = placement_of(&volume);
@@ -293,20 +308,23 @@ impl Move {
             );
         }
         let target = target_text(&placement);
-        let texts = [format!("Volume {name} is in pool {target}"), format!("Moving volume {name} to pool {target}")];
+        let texts =
+            [format!("Volume {name} is in pool {target}"), format!("Moving volume {name} to pool {target}")];
         self.wait.finish(change.control(), "volume.move/1", response.job, texts).await
     }
 }
 
 fn placement_of(volume: &v1::Volume) -> v1::Placement {
-    let default = || v1::Placement { pool: DEFAULT_POOL.into(), failure_domain: "node".into(), ..Default::default() };
+    let default =
+        || v1::Placement { pool: DEFAULT_POOL.into(), failure_domain: "node".into(), ..Default::default() };
     volume.placement.clone().unwrap_or_else(default)
 }
 
 /// Formats a placement like `fast, one copy per zone, only in zones a, b, c`.
 fn target_text(placement: &v1::Placement) -> String {
     let domain = text_if(placement.failure_domain == "zone", ", one copy per zone");
-    let zones = text_if(!placement.zones.is_empty(), format!(", only in zones {}", placement.zones.join(", ")));
+    let zones =
+        text_if(!placement.zones.is_empty(), format!(", only in zones {}", placement.zones.join(", ")));
     format!("{}{domain}{zones}", placement.pool)
 }
 
