@@ -3,9 +3,9 @@
 //! A cluster has two interfaces, and this crate has a client for each:
 //!
 //! - The **control plane** is the gRPC API of the metadata daemon, metad. It manages volumes, snapshots,
-//!   nodes and drives. [`control::Control`] is an async client for Tokio that finds the metad leader and
-//!   retries across leader changes. The request and response messages are in [`v1`]. [`discovery`] finds
-//!   the cluster and the credential as `blockctl` does.
+//!   nodes and drives. Start with [`Cluster`], an async client for Tokio with methods for volumes, snapshots,
+//!   projects and classes. Below it, [`control::Control`] sends any request of [`v1`] to the metad leader, and
+//!   [`discovery`] finds the cluster and the credential as `blockctl` does.
 //! - The **data plane** is NBD. Every node exports every volume, and every snapshot as `VOLUME@SNAPSHOT`.
 //!   [`nbd_client::Client`] is a blocking client, and [`uri::Uri`] names an export. Any other NBD client,
 //!   such as QEMU or libnbd, works as well.
@@ -14,7 +14,7 @@
 //!
 //! # Example
 //!
-//! This program creates a volume, writes and reads a block, and takes a snapshot:
+//! This program creates a volume, writes a block, takes a snapshot and restores it:
 //!
 //! ```no_run
 #![doc = include_str!("../examples/quick_start.rs")]
@@ -22,6 +22,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod cluster;
 pub mod control;
 pub mod discovery;
 pub mod memory_server;
@@ -32,3 +33,16 @@ mod survey;
 pub mod uri;
 
 pub use api::v1;
+pub use cluster::{
+    Class, Cluster, Definition, Destination, Error, Event, FailureDomain, JobId, Project, Property, Result,
+    Snapshot, Volume, VolumeInfo, VolumeMetrics, Watch,
+};
+
+/// The bytes in a megabyte, the usual unit of throughput.
+pub const MB: u64 = 1_000_000;
+/// The bytes in a mebibyte.
+pub const MIB: u64 = 1 << 20;
+/// The bytes in a gibibyte.
+pub const GIB: u64 = 1 << 30;
+/// The bytes in a tebibyte.
+pub const TIB: u64 = 1 << 40;
