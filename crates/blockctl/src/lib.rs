@@ -17,6 +17,7 @@
 //! | `admin` | connections to a node's admin socket |
 //! | `host` | the commands that set up, check and reset the host that they run on |
 //! | `transfer` | `snapshot diff` and the `export` and `import` commands, which move data over NBD |
+//! | `apply` | `apply` and `config export`: the configuration file and its difference from the cluster |
 //! | `doctor` | the examination of the cluster, its rules and the support bundle |
 //! | `catalog` | the explanation of every error code and health code |
 //! | [`dev`] | a development cluster of local processes |
@@ -33,6 +34,7 @@ macro_rules! examples {
 }
 
 mod admin;
+mod apply;
 mod catalog;
 mod change;
 mod commands;

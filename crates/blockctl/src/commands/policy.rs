@@ -111,7 +111,8 @@ struct Retention {
     keep_yearly: u32,
 }
 
-fn parse_jitter(text: &str) -> std::result::Result<Duration, String> {
+/// Parses the jitter of a policy.
+pub fn parse_jitter(text: &str) -> std::result::Result<Duration, String> {
     let jitter = values::duration(text)?;
     if jitter > JITTER_MAX { Err("the maximum is 24h".into()) } else { Ok(jitter) }
 }

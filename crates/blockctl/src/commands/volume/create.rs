@@ -73,7 +73,7 @@ impl ReplicaOptions {
 #[command(after_help = examples!(
     "volume create web --size 20GiB",
     "volume create scratch --size 1T --copies 2",
-    "volume create genomics/reads --size 500GiB --class standard --set iops=3000 --label app=align",
+    "volume create lab/reads --size 500GiB --class standard --set iops=3000 --label app=bio",
 ))]
 pub struct Create {
     /// Name of the new volume, or PROJECT/NAME.

@@ -17,7 +17,7 @@ mod wait;
 
 pub use create::ConfigOptions;
 pub use show::{fetch, used_text};
-pub use wait::wait_for;
+pub use wait::{wait_for, wait_until_ready};
 
 use super::block_on;
 use crate::context::Context;

@@ -1,0 +1,108 @@
+//! The part of the cluster's state that a configuration file describes.
+
+use super::file::File;
+use crate::commands::volume::fetch;
+use crate::error::{CliError, Result, exit};
+use api::v1;
+use client::control::{Control, Rpc};
+use std::collections::{BTreeMap, BTreeSet};
+
+pub const DEFAULT_POOL: &str = "default";
+/// The properties that a volume inherits continuously unless it has a value of its own.
+pub const INHERITED: [&str; 4] = ["iops", "throughput", "burst", "grow_up_to"];
+
+/// The keys and values of a class or project.
+pub type Values = BTreeMap<String, String>;
+
+#[derive(Clone, Debug, Default)]
+pub struct State {
+    /// Includes the default pool.
+    pub pools: BTreeSet<String>,
+    pub drives: Vec<v1::Drive>,
+    pub policies: BTreeMap<String, v1::Policy>,
+    pub classes: BTreeMap<String, Values>,
+    /// The preset classes that have not been changed.
+    pub presets: BTreeSet<String>,
+    pub projects: BTreeMap<String, Values>,
+    pub volumes: BTreeMap<String, VolumeState>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct VolumeState {
+    pub info: v1::Volume,
+    pub properties: Vec<v1::PropertyValue>,
+}
+
+impl VolumeState {
+    fn property(&self, key: &str) -> Option<&v1::PropertyValue> {
+        self.properties.iter().find(|property| property.key == key)
+    }
+
+    /// Returns the effective value of a property.
+    pub fn value(&self, key: &str) -> &str {
+        self.property(key).map_or("none", |property| &property.value)
+    }
+
+    /// Returns the value if the volume sets the property itself.
+    pub fn own(&self, key: &str) -> Option<&str> {
+        self.property(key).filter(|property| property.source == "local").map(|property| &*property.value)
+    }
+}
+
+/// Returns the name of the drive's pool.
+pub fn pool_of(drive: &v1::Drive) -> &str {
+    if drive.pool.is_empty() { DEFAULT_POOL } else { &drive.pool }
+}
+
+/// Returns `NODE:PATH`, which stays the same when the cluster is set up again.
+pub fn location_of(drive: &v1::Drive) -> String {
+    format!("{}:{}", drive.node_name, drive.path)
+}
+
+fn by_name(definitions: Vec<v1::Definition>) -> BTreeMap<String, Values> {
+    let definitions = definitions.into_iter().map(client::Definition::from);
+    definitions.map(|definition| (definition.name, definition.properties)).collect()
+}
+
+impl State {
+    /// Fetches the state that `file` is compared with, or all of it. A role in one project cannot list the drives,
+    /// so in the second case they are then left out.
+    pub async fn fetch(control: &Control, file: Option<&File>) -> Result<State> {
+        let all = v1::ListDefinitionsRequest {};
+        let classes = control.call(all, Rpc::list_classes).await?.definitions;
+        let pools = control.call(v1::ListPoolsRequest {}, Rpc::list_pools).await?.pools;
+        let policies = control.call(v1::ListPoliciesRequest::default(), Rpc::list_policies).await?.policies;
+        let mut state = State {
+            pools: pools.into_iter().map(|pool| pool.name).collect(),
+            policies: policies.into_iter().map(|policy| (policy.name.clone(), policy)).collect(),
+            presets: classes.iter().filter(|class| class.preset).map(|class| class.name.clone()).collect(),
+            classes: by_name(classes),
+            projects: by_name(control.call(all, Rpc::list_projects).await?.definitions),
+            ..State::default()
+        };
+        if file.is_none_or(|file| !file.pools.is_empty()) {
+            match control.call(v1::ListDrivesRequest {}, Rpc::list_drives).await.map_err(CliError::from) {
+                Err(error) if file.is_none() && error.exit == exit::PERMISSION => state.pools.clear(),
+                result => state.drives = result?.drives,
+            }
+        }
+        let volumes = control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
+        for v1::VolumeSummary { name, retired_name, .. } in volumes {
+            if !file.map_or(retired_name.is_empty(), |file| file.volumes.contains_key(name.as_str())) {
+                continue;
+            }
+            match fetch_volume(control, &name).await {
+                // The volume was deleted after the listing.
+                Err(error) if error.exit == exit::NOT_FOUND => {}
+                result => drop(state.volumes.insert(name, result?)),
+            }
+        }
+        Ok(state)
+    }
+}
+
+async fn fetch_volume(control: &Control, name: &str) -> Result<VolumeState> {
+    let request = v1::GetPropertiesRequest { name: name.into() };
+    let properties = control.call(request, Rpc::get_properties).await?.properties;
+    Ok(VolumeState { info: fetch(control, name).await?, properties })
+}
