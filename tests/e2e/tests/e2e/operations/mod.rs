@@ -3,6 +3,7 @@
 mod addresses;
 pub mod certificates;
 mod command_line;
+mod declarative;
 mod dev_cluster;
 mod diagnostics;
 mod drain;
