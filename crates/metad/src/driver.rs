@@ -34,10 +34,6 @@ pub type AdminResult = Option<Result<AdminResponse, AdminRefusal>>;
 type Read = Box<dyn FnOnce(&MetaState) + Send>;
 
 /// A message to the driver task. Most variants correspond to a method of [`Driver`].
-#[expect(
-    clippy::large_enum_variant,
-    reason = "a few hundred bytes per request are cheaper than an allocation"
-)]
 pub enum DriverCall {
     Node {
         /// Set if the request belongs into the audit log.

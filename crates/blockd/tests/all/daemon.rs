@@ -159,6 +159,9 @@ impl NodeService for FakeMetad {
     ) -> Result<Response<v1::CheckApiTokenResponse>, Status> {
         Err(Status::unimplemented(""))
     }
+    async fn report_access(&self, _: Request<v1::AuditRecord>) -> Result<Response<v1::Done>, Status> {
+        Err(Status::unimplemented(""))
+    }
     type WatchStream = std::pin::Pin<Box<dyn Stream<Item = Result<WatchEvent, Status>> + Send>>;
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         if let Some(leader) = &self.leader {

@@ -77,7 +77,7 @@ impl Mirror {
                 .iter()
                 .for_each(|record| tracing::info!(target: "audit", record = record.to_json(), "audit")),
         }
-        daemon::files::replace(&self.state_dir, self.cursor_file(), &format!("{last}\n"))
+        daemon::files::replace(&self.state_dir, self.cursor_file(), format!("{last}\n"))
     }
 }
 

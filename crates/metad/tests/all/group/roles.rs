@@ -176,7 +176,7 @@ fn all_cases() -> Vec<(&'static str, String, Vec<u8>)> {
             match Vec::from_iter(line.trim().split([' ', '(']))[..] {
                 ["service", name, ..] => service = name.into(),
                 ["rpc", name, ..] => {
-                    drop(defined.insert(format!("{service}/{name}").replace("ClusterService/", "")))
+                    defined.insert(format!("{service}/{name}").replace("ClusterService/", ""));
                 }
                 _ => {}
             }

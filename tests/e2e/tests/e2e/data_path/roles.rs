@@ -21,6 +21,7 @@ fn members_see_and_open_only_their_project_and_the_audit_log_proves_it() -> Resu
     let cluster = Host::shared()?.cluster(1).start()?;
     cluster.enable_nbd_tcp("n1")?;
     for command in [
+        "cluster config set trash=1h",
         "project create lab",
         "project create secret",
         "user create bob --role admin --project lab --output bob",
