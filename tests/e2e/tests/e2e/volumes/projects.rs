@@ -18,7 +18,7 @@ fn projects_limit_their_volumes_and_labels_select_them() -> Result<()> {
         threads.into_iter().map(|thread| thread.join().expect("the thread does not panic")).collect()
     });
     let outcomes = outcomes.into_iter().collect::<Result<Vec<_>>>()?;
-    assert_eq!(outcomes.iter().filter(|outcome| outcome.text().contains("E2705")).count(), 30);
+    assert_eq!(outcomes.iter().filter(|outcome| outcome.stderr.contains("E2705")).count(), 30);
     assert_eq!(cluster.json("project show lab")?.uint("provisioned_bytes")?, 20 << 20);
 
     let first = cluster.volumes()?.remove(0);
