@@ -27,6 +27,9 @@ use tonic::Status;
 
 /// A leader stops leading after this many consecutive rounds of probes that found it unreachable.
 const UNREACHABLE_ROUNDS: u32 = 5;
+/// After a round that has passed, a leader waits for this many leases. A round costs two TLS handshakes per voter,
+/// which would otherwise be most of the work of an idle leader.
+const LEASES_BETWEEN_ROUNDS: u32 = 10;
 
 /// The payload of a probe.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -140,8 +143,14 @@ impl Elections {
                 Round::Unreachable | Round::NoQuorum => {}
             }
             failures = if round == Round::Unreachable { failures.saturating_add(1) } else { 0 };
-            tokio::time::sleep(if round == Round::Passed { self.lease() } else { self.heartbeat_interval() })
-                .await;
+            if round == Round::Passed {
+                // A deposed leader must start its election timer soon.
+                for _ in (0..LEASES_BETWEEN_ROUNDS).take_while(|_| self.is_leader()) {
+                    tokio::time::sleep(self.lease()).await;
+                }
+            } else {
+                tokio::time::sleep(self.heartbeat_interval()).await;
+            }
         }
     }
 
