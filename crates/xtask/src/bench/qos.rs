@@ -7,7 +7,7 @@ use super::cpu;
 use super::report::{self, Verdict};
 use super::{Job, fill_options, median, wait_for_writeback};
 use anyhow::Result;
-use e2e::fio::Fio;
+use e2e::fio::Stats;
 use e2e::{Cluster, Host, prerequisites, wait_until};
 use std::time::{Duration, Instant};
 
@@ -64,33 +64,41 @@ fn requests(cluster: &Cluster) -> Result<u64> {
     cluster.node_metric("n1", "blockd_volume_requests_total")
 }
 
-/// Starts a job on the volume `big`, and returns once its requests complete.
-fn start(cluster: &Cluster, job: Job) -> Result<Fio> {
-    let before = requests(cluster).unwrap_or(0);
-    let fio = cluster.fio("n1", "big", &job.fio_options())?;
-    wait_until("fio to start", 60, || Ok(requests(cluster).is_ok_and(|count| count > before)))?;
-    Ok(fio)
+/// Calls `work` while a job runs on the volume `big`. Returns the share of the machine that unrelated processes used.
+fn beside(cluster: &Cluster, job: Job, work: impl FnOnce() -> Result<()>) -> Result<f64> {
+    // fio counts as related only once it has ended, so the measurement must cover its whole life.
+    let run = cpu::measure(cluster, || {
+        let (before, started) = (requests(cluster).unwrap_or(0), Instant::now());
+        let fio = cluster.fio("n1", "big", &job.fio_options())?;
+        wait_until("fio to start", 60, || Ok(requests(cluster).is_ok_and(|count| count > before)))?;
+        work()?;
+        fio.stop()?;
+        Ok(Stats { runtime: started.elapsed(), ..Stats::default() })
+    })?;
+    Ok(run.unrelated_load)
 }
 
 fn changes(cluster: &Cluster) -> Result<Verdict> {
     cluster.ctl("volume set big iops=none throughput=none")?;
-    let (fio, mut slowest) = (start(cluster, Job { pattern: "randread", ..RANDOM })?, Duration::ZERO);
+    let mut slowest = Duration::ZERO;
     println!();
-    for iops in [1000, 3000, 100] {
-        let changed = Instant::now();
-        cluster.ctl(&format!("volume set big iops={iops} burst=10s"))?;
-        wait_until("the new limit to take effect", 60, || {
-            let (before, since) = (requests(cluster)?, Instant::now());
-            std::thread::sleep(SAMPLE);
-            let rate = (requests(cluster)? - before) as f64 / since.elapsed().as_secs_f64();
-            Ok((rate / f64::from(iops) - 1.0).abs() <= TOLERANCE)
-        })?;
-        println!("iops={iops} had held for {SAMPLE:?} after {:.2?}", changed.elapsed());
-        slowest = slowest.max(changed.elapsed());
-    }
-    cluster.ctl("volume set big iops=none")?;
-    fio.stop()?;
-    let verdict = Verdict::new(slowest <= CHANGE_DELAY_MAX, 0.0);
+    let load = beside(cluster, Job { pattern: "randread", ..RANDOM }, || {
+        for iops in [300, 1000, 100] {
+            let changed = Instant::now();
+            cluster.ctl(&format!("volume set big iops={iops} burst=10s"))?;
+            wait_until("the new limit to take effect", 60, || {
+                let (before, since) = (requests(cluster)?, Instant::now());
+                std::thread::sleep(SAMPLE);
+                let rate = (requests(cluster)? - before) as f64 / since.elapsed().as_secs_f64();
+                Ok((rate / f64::from(iops) - 1.0).abs() <= TOLERANCE)
+            })?;
+            println!("iops={iops} had held for {SAMPLE:?} after {:.2?}", changed.elapsed());
+            slowest = slowest.max(changed.elapsed());
+        }
+        cluster.ctl("volume set big iops=none").map(drop)
+    })?;
+    let is_met = slowest <= CHANGE_DELAY_MAX;
+    let verdict = Verdict::new(is_met, if is_met { 0.0 } else { load });
     println!("Target for a change, at most {CHANGE_DELAY_MAX:?}: {verdict}\n");
     Ok(verdict)
 }
@@ -115,18 +123,19 @@ fn fair_sharing(cluster: &Cluster, rounds: usize, secs: u64) -> Result<Vec<Verdi
         ["big", "small"].iter().try_for_each(|volume| cluster.wait(volume, "healthy"))?;
         wait_for_writeback(cluster)?;
         samples.stream_alone_mib.push(Job { secs, ..STREAM }.run(cluster, "big")?.iops);
-        let stream = start(cluster, STREAM)?;
-        for (index, node) in ["n1", "n2"].into_iter().enumerate() {
-            let bytes = || cluster.node_metric("n1", "blockd_volume_bytes_total");
-            let (before, since) = (bytes()?, Instant::now());
-            let run = cpu::measure(cluster, || cluster.fio(node, "small", &small)?.finish())?;
-            let streamed = (bytes()? - before).saturating_sub(if index == 0 { run.stats.bytes } else { 0 });
-            samples.stream_mib[index].push((streamed >> 20) as f64 / since.elapsed().as_secs_f64());
-            samples.p99_ms[index].push(run.stats.p99_us / 1e3);
-            unrelated_load = unrelated_load.max(run.unrelated_load);
-            cluster.wait("small", "detached")?;
-        }
-        stream.stop()?;
+        let load = beside(cluster, STREAM, || {
+            for (index, node) in ["n1", "n2"].into_iter().enumerate() {
+                let bytes = || cluster.node_metric("n1", "blockd_volume_bytes_total");
+                let (before, since) = (bytes()?, Instant::now());
+                let stats = cluster.fio(node, "small", &small)?.finish()?;
+                let streamed = (bytes()? - before).saturating_sub(if index == 0 { stats.bytes } else { 0 });
+                samples.stream_mib[index].push((streamed >> 20) as f64 / since.elapsed().as_secs_f64());
+                samples.p99_ms[index].push(stats.p99_us / 1e3);
+                cluster.wait("small", "detached")?;
+            }
+            Ok(())
+        })?;
+        unrelated_load = unrelated_load.max(load);
     }
     let [off, on] = &samples;
     println!("| median (range) | fair sharing off | on |\n| --- | ---: | ---: |");

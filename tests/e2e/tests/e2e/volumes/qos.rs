@@ -64,7 +64,7 @@ fn limits_hold_for_all_clients_and_change_online() -> Result<()> {
     })?;
     cluster.start("n1")?;
 
-    // The next process learns the limits. These reads take 168 s, and the last write waits behind two of them.
+    // The next process learns the limits. These reads take 168 s, and the write of the lost client waits among them.
     let (mut guest, mut lost) = (eventually(60, || open(&cluster, "v"))?, open(&cluster, "v")?);
     wait_for_limits(&cluster)?;
     let start = Instant::now();
