@@ -29,8 +29,12 @@ impl Service {
         let (op, used) = match request {
             PoolRequest::List => return Ok(Decided::Answer(AdminResponse::Pools(state.pool_views()))),
             // After a recovery, a drive with a pool waits for the moment that the leader needs to choose a level.
-            PoolRequest::Change(PoolOp::Register(Registration { node, drive, capacity, path, pool, .. }))
-                if state.header().level.map_or(pool.is_none(), |level| level < FeatureLevel::PROVISIONING) =>
+            PoolRequest::Change(PoolOp::Register(Registration {
+                node, drive, capacity, path, pool, ..
+            })) if state
+                .header()
+                .level
+                .map_or(pool.is_none(), |level| level < FeatureLevel::PROVISIONING) =>
             {
                 return Ok(Decided::Command(Op::DriveAdd { node, drive, capacity, path }));
             }

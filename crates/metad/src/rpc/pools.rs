@@ -43,7 +43,10 @@ impl ClusterRpc {
         Ok(Response::new(v1::Pools { pools }))
     }
 
-    pub(super) async fn assign(&self, args: v1::AssignDrivesRequest) -> Result<Response<v1::DrainResponse>, Status> {
+    pub(super) async fn assign(
+        &self,
+        args: v1::AssignDrivesRequest,
+    ) -> Result<Response<v1::DrainResponse>, Status> {
         let v1::AssignDrivesRequest { pool, drives, create, from, keep_data, request_id } = args;
         let (from, drives) = (non_empty(from), drives.into_iter().map(DriveId).collect());
         self.drain(&request_id, change(PoolOp::Assign { pool, create, from, drives, keep_data })).await
@@ -53,12 +56,18 @@ impl ClusterRpc {
         self.perform(&args.request_id, change(PoolOp::Delete { pool: args.name })).await
     }
 
-    pub(super) async fn set_media(&self, args: v1::SetDriveMediaRequest) -> Result<Response<v1::Done>, Status> {
+    pub(super) async fn set_media(
+        &self,
+        args: v1::SetDriveMediaRequest,
+    ) -> Result<Response<v1::Done>, Status> {
         let op = PoolOp::SetMedia { drive: DriveId(args.drive), media: parse(&args.media)? };
         self.perform(&args.request_id, change(op)).await
     }
 
-    pub(super) async fn relocate(&self, args: v1::MoveVolumeRequest) -> Result<Response<v1::DrainResponse>, Status> {
+    pub(super) async fn relocate(
+        &self,
+        args: v1::MoveVolumeRequest,
+    ) -> Result<Response<v1::DrainResponse>, Status> {
         if args.all_zones && !args.zones.is_empty() {
             return Err(Status::invalid_argument("give either zones or all_zones"));
         }
@@ -86,7 +95,8 @@ pub async fn describe(
     let read = driver.read(move |state| (space.by_pool(state), state.settings().full_percent));
     let (stored, full_percent) = read.await.map_err(shutting_down)?;
     let describe = |view: PoolView| {
-        let own = Vec::from_iter(drives.iter().filter(|drive| view.drives.contains(&DriveId(drive.id))).cloned());
+        let own =
+            Vec::from_iter(drives.iter().filter(|drive| view.drives.contains(&DriveId(drive.id))).cloned());
         let stored = stored.as_ref().map(|stored| stored.get(&view.name).copied().unwrap_or(0));
         let totals = Totals { stored, provisioned: view.provisioned, full_percent, growth_per_day: None };
         v1::Pool {

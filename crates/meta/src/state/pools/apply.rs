@@ -64,11 +64,14 @@ impl MetaState {
         let mut domains = BTreeMap::new();
         for volume in self.volumes.keys().chain(self.trash.keys()) {
             let (placement, need) = (self.placement(*volume), self.copies_of(*volume));
-            let count = |p: &Placement| [drives, &BTreeSet::new()].map(|without| self.count_domains(p, without));
+            let count =
+                |p: &Placement| [drives, &BTreeSet::new()].map(|without| self.count_domains(p, without));
             let [after, before] = *domains.entry(placement.clone()).or_insert_with_key(count);
             let is_affected = displaced.contains(volume) || (after < before && placement.pool != pool);
             if is_affected && after < usize::from(need) {
-                return Err(PoolRefusal::DrivesNeeded { name: self.volume_label(*volume), placement, need }.into());
+                return Err(
+                    PoolRefusal::DrivesNeeded { name: self.volume_label(*volume), placement, need }.into()
+                );
             }
         }
         Ok(())
@@ -269,7 +272,10 @@ impl MetaState {
             JobKind::MoveVolume { volume } => {
                 let VolumeRow { placement, previous } =
                     self.pools.volumes.get(&volume).cloned().unwrap_or_default();
-                let restored = previous.filter(|previous| state == JobState::Cancelled && self.check_placement(previous, self.copies_of(volume)).is_ok());
+                let restored = previous.filter(|previous| {
+                    state == JobState::Cancelled
+                        && self.check_placement(previous, self.copies_of(volume)).is_ok()
+                });
                 self.set_initial_placement(volume, restored.unwrap_or(placement));
             }
             JobKind::PoolChange => {
