@@ -76,7 +76,10 @@ mod tests {
         }
         let media = |name| of_device(&at(name), DEPTH_MAX);
         assert_eq!(["nvme0n1", "sda", "sdb"].map(media), [Media::Nvme, Media::Ssd, Media::Hdd].map(Some));
-        assert_eq!(["nvme0n1/nvme0n1p2", "dm-0", "md0"].map(media), [Media::Nvme, Media::Nvme, Media::Hdd].map(Some));
+        assert_eq!(
+            ["nvme0n1/nvme0n1p2", "dm-0", "md0"].map(media),
+            [Media::Nvme, Media::Nvme, Media::Hdd].map(Some)
+        );
         assert_eq!(["loop0", "dm-9", "absent"].map(media), [None; 3]);
     }
 }

@@ -117,9 +117,13 @@ pub fn limit_to_pools(cluster: CapacitySummary, pools: &[Pool]) -> CapacitySumma
         stored,
         usable_free,
         // Space in other pools does not help a pool that cannot rebuild.
-        free_after_node_loss: worst.map(|(free, _)| if free < 0 { free } else { after_loss().map(|p| p.0).sum() }),
+        free_after_node_loss: worst
+            .map(|(free, _)| if free < 0 { free } else { after_loss().map(|p| p.0).sum() }),
         critical_node: worst.map(|(_, node)| node.clone()).unwrap_or_default(),
-        days_until_full: cluster.growth_per_day.filter(|rate| *rate > 0.0).map(|rate| usable_free as f64 / rate),
+        days_until_full: cluster
+            .growth_per_day
+            .filter(|rate| *rate > 0.0)
+            .map(|rate| usable_free as f64 / rate),
         ..cluster
     }
 }
@@ -167,7 +171,10 @@ mod tests {
     fn copies_do_not_span_pools() {
         // Each pool is limited by its small drive, although the cluster as a whole has four large ones.
         let all = cluster(&[900, 900, 100, 900, 900, 200].map(|size| ("", size, 0)));
-        let pool = |drives: &[Drive]| Pool { capacity: Some(summary(&(all.0.clone(), drives.into()))), ..Pool::default() };
+        let pool = |drives: &[Drive]| Pool {
+            capacity: Some(summary(&(all.0.clone(), drives.into()))),
+            ..Pool::default()
+        };
         let limited = limit_to_pools(summary(&all), &[pool(&all.1[..3]), pool(&all.1[3..])]);
         assert_eq!((summary(&all).usable_free, limited.usable_free, limited.raw), (1300, 300, 3900));
         assert_eq!((limited.free_after_node_loss, limited.days_until_full), (None, Some(6.0)));

@@ -62,7 +62,10 @@ impl Cluster {
 
     fn add_pools(&self, page: &mut Page) {
         let mut add = |name, help, value: fn(&v1::CapacitySummary) -> u64| {
-            let series = self.sample.pools.iter().filter_map(|pool| Some((label("pool", &pool.name), Gauge(value(pool.capacity.as_ref()?)))));
+            let series =
+                self.sample.pools.iter().filter_map(|pool| {
+                    Some((label("pool", &pool.name), Gauge(value(pool.capacity.as_ref()?))))
+                });
             page.add_family(name, help, series);
         };
         add("blockd_pool_raw_bytes", "Capacity of the pool's drives", |pool| pool.raw);

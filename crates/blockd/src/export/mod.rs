@@ -127,7 +127,12 @@ impl Exports {
     /// Returns when [`Exports::begin_iteration`] next has work, or `Time::NEVER`.
     #[must_use]
     pub fn next_wake(&self) -> Time {
-        self.hub.records.next_wake().min(self.hub.next_wake()).min(self.nbd.next_wake()).min(self.vhost_user.next_wake())
+        self.hub
+            .records
+            .next_wake()
+            .min(self.hub.next_wake())
+            .min(self.nbd.next_wake())
+            .min(self.vhost_user.next_wake())
     }
 
     /// Takes the requests that clients have queued, as far as their credit allows. This may produce events.

@@ -107,7 +107,8 @@ impl Observer {
         if let AdminResponse::Pools(views) = ask(members, AdminRequest::Pools(PoolRequest::List)).await?
             && views.len() > 1
         {
-            pools = crate::rpc::pools::describe(&members.driver, self.space(), views, &nodes, &drives).await?;
+            pools =
+                crate::rpc::pools::describe(&members.driver, self.space(), views, &nodes, &drives).await?;
         }
         let status = self.status(members, *view);
         let sample = ClusterSample {

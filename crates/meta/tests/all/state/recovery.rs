@@ -898,7 +898,11 @@ fn a_volume_that_moved_after_the_backup_gets_the_pool_of_its_replicas() {
         let members = config.members.iter().copied().filter(|m| m.location.drive != drive_of(n)).collect();
         let cause = proto::control::ChangeCause::Removed;
         let (chunk, from, only_if_down) = (ChunkIndex(0), config.number, Vec::new());
-        world.propose(branch, epoch, vec![proto::control::ChunkChange { chunk, from, members, cause, only_if_down }]);
+        world.propose(
+            branch,
+            epoch,
+            vec![proto::control::ChunkChange { chunk, from, members, cause, only_if_down }],
+        );
     }
     let truth = restore(&mut world, &backup);
     report_from(&mut world, &truth, &[1, 2, 3, 4, 5, 6]);
@@ -907,5 +911,8 @@ fn a_volume_that_moved_after_the_backup_gets_the_pool_of_its_replicas() {
     // A move that was running in the backup is not resumed, and the volume stays where its replicas are.
     restore(&mut world, &moving);
     report_from(&mut world, &backup, &[1, 2, 3, 4, 5, 6]);
-    assert_eq!((world.state.volume_move(volume), world.state.placement(volume)), (None, Placement::default()));
+    assert_eq!(
+        (world.state.volume_move(volume), world.state.placement(volume)),
+        (None, Placement::default())
+    );
 }
