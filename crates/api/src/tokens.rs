@@ -128,7 +128,7 @@ fn unexpired(token: ApiToken) -> Result<ApiToken, Rejection> {
 mod tests {
     use super::*;
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test]
     async fn a_token_outlasts_the_leader_but_not_its_revocation_or_expiry() {
         let (hash, token) = (Fingerprint::of(b"a"), ApiToken { name: "a".into(), ..ApiToken::default() });
         let leader = |token: Option<&ApiToken>| {
@@ -143,7 +143,7 @@ mod tests {
         assert_eq!(server.check(hash, no_leader()).await, Err(Rejection::Unverifiable));
         assert_eq!(server.check(hash, leader(Some(&token))).await, Ok(token.clone()));
         assert_eq!(server.check(hash, no_leader()).await, Ok(token.clone()));
-        sleep(REMEMBERED_FOR).await;
+        server.known().tokens.values_mut().for_each(|(_, used_at)| *used_at -= REMEMBERED_FOR);
         assert_eq!(server.check(hash, no_leader()).await, Err(Rejection::Unverifiable));
 
         let (server, old) = (Authenticator::default(), ApiToken { expires_ms: Some(1), ..token });
