@@ -58,7 +58,7 @@ fn classes_and_attributes(cluster: &Cluster, controller: &Plugin) -> Result<()> 
     controller.call(request)?;
     controller.refuses(with("class=standard", block("v").create(8)), Code::AlreadyExists, "class is pair")?;
     controller.call(modify("v", "iops=500 burst=5s"))?;
-    controller.refuses(modify("v", "iops=1"), Code::InvalidArgument, "at least 10")?;
+    controller.refuses(modify("v", "iops=1"), Code::InvalidArgument, "at least 100")?;
     controller.refuses(modify("v", "copies=1"), Code::InvalidArgument, "iops, throughput, burst")?;
     controller.refuses(modify("absent", "iops=500"), Code::NotFound, "absent")?;
     assert_properties(cluster, "v", "copies=2 snapshot_policy=daily iops=500 throughput=50MB/s burst=5s")?;

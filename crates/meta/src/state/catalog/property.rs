@@ -12,8 +12,8 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// The lowest limits. Below them, a full queue of requests would outlast the timeouts of guests.
-const IOPS_MIN: u64 = 10;
-const THROUGHPUT_MIN: u64 = 1_000_000;
+const IOPS_MIN: u64 = 100;
+const THROUGHPUT_MIN: u64 = 5_000_000;
 /// The highest rate, which keeps the arithmetic of the token buckets far from overflowing.
 const RATE_MAX: u64 = 1 << 40;
 const BURST_MAX_MS: u64 = 3_600_000;
@@ -162,8 +162,8 @@ impl Property {
             Property::FailureDomain => "node or zone",
             Property::Zones => "names of zones with commas between them, or none",
             Property::ExpiresAfter => "a duration of at least a second, such as 7d, or none",
-            Property::Iops => "a number of at least 10, or none",
-            Property::Throughput => "a rate of at least 1MB/s, such as 125MB/s or 1GiB/s, or none",
+            Property::Iops => "a number of at least 100, or none",
+            Property::Throughput => "a rate of at least 5MB/s, such as 125MB/s or 1GiB/s, or none",
             Property::Burst => "a duration of at most an hour, such as 10s, or none",
             Property::GrowUpTo | Property::MaxVolumeSize | Property::Quota => {
                 "a size such as 100GiB, or none"

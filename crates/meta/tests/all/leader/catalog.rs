@@ -113,8 +113,8 @@ fn limits_follow_the_class_and_project_but_placement_does_not() {
         (Limits::default(), "3 (local)".into())
     );
     fleet.configure("lab/v", "iops=inherit").unwrap();
-    assert_eq!(fleet.configure("lab/v", "iops=77 pool=default"), Err(2702));
-    assert_eq!(fleet.configure("lab/v", "iops=77 copies=5").map_err(drop), Err(()));
+    assert_eq!(fleet.configure("lab/v", "iops=770 pool=default"), Err(2702));
+    assert_eq!(fleet.configure("lab/v", "iops=770 copies=5").map_err(drop), Err(()));
     fleet.restart_metads();
     assert_eq!(fleet.limits_of("lab/v").iops, 500, "a refused change has no effect");
 }
@@ -124,9 +124,9 @@ fn a_clone_is_configured_like_its_source_only_within_its_project() {
     let mut fleet = fleet(3);
     fleet.define(Owner::Project, "a", "copies=1").unwrap();
     fleet.define(Owner::Project, "b", "class=standard copies=3").unwrap();
-    fleet.create_with("a/v", 8, "copies=2 iops=70").unwrap();
+    fleet.create_with("a/v", 8, "copies=2 iops=700").unwrap();
     fleet.clone_with("a/v", "a/w", "burst=1s").unwrap();
-    assert_eq!((fleet.show("a/w").class.copies, fleet.limits_of("a/w").iops), (2, 70));
+    assert_eq!((fleet.show("a/w").class.copies, fleet.limits_of("a/w").iops), (2, 700));
     fleet.clone_with("a/v", "b/w", "").unwrap();
     assert_eq!((fleet.show("b/w").class.copies, fleet.limits_of("b/w").iops), (3, 5000));
     assert_eq!(fleet.clone_with("a/v", "c/w", ""), Err(NOT_FOUND));
@@ -203,8 +203,8 @@ fn a_preset_can_be_changed_and_reset_but_not_deleted() {
     let mut fleet = fleet(3);
     fleet.create_with("v", 8, "class=standard").unwrap();
     assert_eq!(fleet.undefine(Owner::Class, "standard"), Err(IN_USE));
-    fleet.define(Owner::Class, "standard", "iops=11").unwrap();
-    assert_eq!(fleet.limits_of("v").iops, 11);
+    fleet.define(Owner::Class, "standard", "iops=110").unwrap();
+    assert_eq!(fleet.limits_of("v").iops, 110);
     fleet.undefine(Owner::Class, "standard").unwrap();
     assert_eq!(fleet.limits_of("v").iops, 5000);
 }

@@ -155,8 +155,8 @@ async fn use_the_client(cluster: &Cluster) -> Result<()> {
     assert!(client.watch_volume_metrics("small").recv().await.expect_err("it does not exist").is_not_found());
 
     let mut events = client.watch_events().await?;
-    client.update_volume(Volume::new("tmp").with_iops(50).with_label("seen", "yes")).await?;
-    while !events.recv().await?.text.contains("iops=50") {}
+    client.update_volume(Volume::new("tmp").with_iops(150).with_label("seen", "yes")).await?;
+    while !events.recv().await?.text.contains("iops=150") {}
     let selected = client.list_volumes(Some("seen=yes")).await?;
     assert_eq!(Vec::from_iter(selected.iter().map(|volume| &*volume.name)), ["tmp"]);
 
