@@ -5,7 +5,7 @@ const RETRY_MS = 3000;
 const SILENCE_MS = 15000;
 
 export const state = {
-  /** The response of `/session`, or null while nobody is logged in. */
+  /** The response of `/session`, or null before the login. */
   login: null,
   /** The latest overview. */
   overview: null,

@@ -48,7 +48,7 @@ impl Role {
 /// administrator of a project, whereas it would ignore a separate field and create an administrator of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Rights {
-    /// What the holder may do.
+    /// The holder's role.
     pub role: Role,
     /// The project to which the holder is confined, if any.
     pub project: Option<String>,
@@ -117,7 +117,7 @@ pub enum Principal {
 }
 
 impl Principal {
-    /// Returns whether the table allows `action`. Nobody may perform an action that it does not list.
+    /// Returns whether the table allows `action`. An action that it does not list is denied.
     #[must_use]
     pub fn may(&self, action: &str) -> bool {
         table::admits(action, table::principal(self))

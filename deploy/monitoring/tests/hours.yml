@@ -152,7 +152,7 @@ tests:
     input_series:
       - {series: 'blockd_user_certificate_expiry_timestamp_seconds{cluster="a", user="ann"}', values: 864000x48 34560000}
       - {series: 'blockd_user_certificate_expiry_timestamp_seconds{cluster="a", user="bob"}', values: 34560000x49}
-      - {series: 'blockd_user_certificate_expiry_timestamp_seconds{cluster="a", user="visitor"}', values: 3600x49}
+      - {series: 'blockd_user_certificate_expiry_timestamp_seconds{cluster="a", user="intern"}', values: 3600x49}
     alert_rule_test:
       - {alertname: BlockdUserCertificateExpiring, eval_time: 23h, exp_alerts: []}
       - alertname: BlockdUserCertificateExpiring
@@ -170,7 +170,7 @@ tests:
     input_series:
       - {series: 'blockd_api_token_expiry_timestamp_seconds{cluster="a", token="ann"}', values: 864000x48 34560000}
       - {series: 'blockd_api_token_expiry_timestamp_seconds{cluster="a", token="bob"}', values: 34560000x49}
-      - {series: 'blockd_api_token_expiry_timestamp_seconds{cluster="a", token="visitor"}', values: 3600x49}
+      - {series: 'blockd_api_token_expiry_timestamp_seconds{cluster="a", token="intern"}', values: 3600x49}
     alert_rule_test:
       - {alertname: BlockdTokenExpiring, eval_time: 23h, exp_alerts: []}
       - alertname: BlockdTokenExpiring

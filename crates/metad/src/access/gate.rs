@@ -102,7 +102,7 @@ impl Origin {
         }
     }
 
-    /// Passes the request on to `routes` if it was `admitted`. Records a denial, whoever has decided on it.
+    /// Passes the request on to `routes` if it was `admitted`. Records a denial by the gate or by the handler.
     async fn serve(
         self,
         admitted: Result<(), Status>,

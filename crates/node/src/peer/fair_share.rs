@@ -29,7 +29,7 @@ const RESTRICTED_FOR: Span = Span::millis(150);
 /// The sender of a request.
 ///
 /// A branch would not identify the volume, because a clone also reads from the branches of its parents. The sessions
-/// of another node need not be told apart, because that node detects the contention between them itself.
+/// of another node need not be distinguished, because that node detects the contention between them itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Origin {
     /// A session or snapshot reader on this node.

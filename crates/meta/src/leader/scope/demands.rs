@@ -1,4 +1,4 @@
-//! What a request asks for: the objects that it names, and the rights that its options need.
+//! The demands of a request: the objects that it names, and the rights that its options need.
 
 use crate::api::admin::{AdminRequest, ShrinkOptions};
 use crate::state::MetaState;

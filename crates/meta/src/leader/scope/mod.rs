@@ -22,7 +22,7 @@ use roles::{Principal, Rights, Role};
 /// Stands for the name of a clone or parent that the caller may not see.
 const HIDDEN: &str = "(outside the project)";
 
-/// What a user or an API token may see and change.
+/// The objects that a user or an API token may see and change.
 pub(crate) struct Scope<'a> {
     /// The caller's name, without the host through which a token has reached the cluster.
     caller: &'a str,
@@ -39,7 +39,7 @@ impl<'a> Scope<'a> {
     }
 
     /// Maps an ID that the caller has chosen into a space of its own. It can then neither fetch the cached response
-    /// to somebody else's request, nor join somebody else's dry run or measurement.
+    /// to another caller's request, nor join another caller's dry run or measurement.
     pub(crate) fn isolate(&self, id: &mut RequestId) {
         let hash = audit::hash(&[self.caller, &self.rights.to_string(), &id.0.to_string()]);
         id.0 = u128::from_be_bytes(*hash.first_chunk().expect("the hash has 32 bytes"));

@@ -333,7 +333,7 @@ async fn changes_and_denials_are_recorded_through_any_metad_and_copied_to_a_file
     standby.local().set_webhook(request).await.unwrap();
     // A user cannot choose the address or the name in its records.
     let mut request =
-        tonic::Request::new(v1::DeleteUserRequest { name: "nobody".into(), request_id: vec![] });
+        tonic::Request::new(v1::DeleteUserRequest { name: "missing".into(), request_id: vec![] });
     request.metadata_mut().insert(ADDRESS_HEADER, "192.0.2.7".parse().unwrap());
     request.metadata_mut().insert("blockd-caller", "root".parse().unwrap());
     let mut ann = ClusterServiceClient::new(m1.channel(&create_user(&m1, "ann", "admin").await));
@@ -359,7 +359,7 @@ async fn changes_and_denials_are_recorded_through_any_metad_and_copied_to_a_file
     for expected in [
         "anonymous 127.0.0.1 EnrollmentService/Enroll m2 ok",
         "token/admin@m2 192.0.2.7 SetWebhook  ok",
-        "user/ann 127.0.0.1 DeleteUser user/nobody E1007",
+        "user/ann 127.0.0.1 DeleteUser user/missing E1007",
         "anonymous 127.0.0.1 Backup  denied",
     ] {
         assert!(lines.iter().any(|line| line == expected), "{expected} is not in {lines:#?}");

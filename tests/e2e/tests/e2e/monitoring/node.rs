@@ -23,7 +23,7 @@ fn node_counts_requests_exactly_and_reports_space_and_drive_health() -> Result<(
     let scrape = || Ok(https.get(&url)?.expect(200)?.body);
     https.with_token(None).get(&url)?.expect(401)?;
 
-    // fio opens the volume anew for each run, and the counters must continue.
+    // fio reopens the volume for each run, and the counters must continue.
     cluster.create_volume("v", "64MiB")?;
     for job in
         ["--rw=write --bs=64k --size=8m", "--rw=randread --bs=4k --size=1m", "--rw=read --bs=8k --size=1m"]
