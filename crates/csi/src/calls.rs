@@ -144,6 +144,8 @@ mod tests {
         let page = calls.metrics_page();
         assert!(page.contains(r#"blockd_csi_calls_total{method="First",code="Ok"} 1"#), "{page}");
         let reference = include_str!("../../../docs/reference/metrics.md");
+        // OpenMetrics declares a counter without its suffix.
+        let page = page.replace("_calls counter", "_calls_total counter");
         assert_eq!(daemon::metrics::undocumented(&page, reference), [""; 0]);
     }
 }
