@@ -4,10 +4,10 @@
 use crate::app::App;
 use crate::auth::{Permission, guard};
 use crate::error::Error;
-use crate::v1::{actions, cluster, history, login, stream, volumes};
+use crate::v1::{actions, audit, catalog, cluster, history, login, pools, stream, volumes};
 use crate::{assets, prometheus};
 use axum::middleware::from_fn_with_state;
-use axum::routing::{MethodRouter, delete, get, post};
+use axum::routing::{MethodRouter, delete, get, patch, post, put};
 use axum::{Json, Router};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -69,6 +69,11 @@ routes! {
     Read   get    "/api/v1/volumes/{volume}/snapshots"           volumes::list_snapshots;
     Read   get    "/api/v1/volumes/{volume}/tree"                volumes::show_tree;
     Read   get    "/api/v1/trash"                                volumes::list_trash;
+    Read   get    "/api/v1/volumes/{volume}/properties"          catalog::show_properties;
+    Read   get    "/api/v1/projects"                             catalog::list_projects;
+    Read   get    "/api/v1/classes"                              catalog::list_classes;
+    Read   get    "/api/v1/pools"                                pools::list_pools;
+    Read   get    "/api/v1/audit"                                audit::list_audit;
     Change post   "/api/v1/volumes"                              actions::create_volume;
     Change delete "/api/v1/volumes/{volume}"                     actions::delete_volume;
     Change post   "/api/v1/volumes/{volume}/grow"                actions::grow_volume;
@@ -82,6 +87,16 @@ routes! {
     Change post   "/api/v1/drives/{drive}/drain"                 actions::drain_drive;
     Change post   "/api/v1/drives/{drive}/undrain"               actions::undrain_drive;
     Change post   "/api/v1/jobs/{job}/cancel"                    actions::cancel_job;
+    Change patch  "/api/v1/volumes/{volume}"                     catalog::update_volume;
+    Change post   "/api/v1/volumes/{volume}/move"                pools::move_volume;
+    Change put    "/api/v1/projects/{project}"                   catalog::put_project;
+    Change patch  "/api/v1/projects/{project}"                   catalog::update_project;
+    Change delete "/api/v1/projects/{project}"                   catalog::delete_project;
+    Change put    "/api/v1/classes/{class}"                      catalog::put_class;
+    Change patch  "/api/v1/classes/{class}"                      catalog::update_class;
+    Change delete "/api/v1/classes/{class}"                      catalog::delete_class;
+    Change post   "/api/v1/pools/{pool}/drives"                  pools::assign_drives;
+    Change delete "/api/v1/pools/{pool}"                         pools::delete_pool;
 }
 
 /// Returns the routes, each behind the check of its permission.
@@ -205,6 +220,7 @@ mod tests {
             )
             | ("GET", "/nodes" | "/drives" | "/jobs" | "/events") => "admin operator viewer",
             ("GET", "/openapi.json" | "/volumes" | "/volumes/{volume}" | "/trash")
+            | ("GET", "/volumes/{volume}/properties" | "/projects" | "/classes" | "/pools")
             | ("GET", "/volumes/{volume}/snapshots" | "/volumes/{volume}/tree") => {
                 "admin operator viewer admin:lab operator:lab viewer:lab"
             }
@@ -216,6 +232,8 @@ mod tests {
                 | "/volumes/{volume}/rollback",
             )
             | ("POST", "/volumes/{volume}/snapshots" | "/trash/{volume}/restore" | "/jobs/{job}/cancel")
+            | ("PATCH", "/volumes/{volume}")
+            | ("POST", "/volumes/{volume}/move")
             | ("DELETE", "/volumes/{volume}" | "/volumes/{volume}/snapshots/{snapshot}") => {
                 "admin operator admin:lab operator:lab"
             }
@@ -225,7 +243,13 @@ mod tests {
                 | "/nodes/{node}/undrain"
                 | "/drives/{drive}/drain"
                 | "/drives/{drive}/undrain",
-            ) => "admin",
+            )
+            | ("GET", "/audit")
+            | ("PUT" | "DELETE", "/projects/{project}")
+            | ("PUT" | "PATCH" | "DELETE", "/classes/{class}")
+            | ("POST", "/pools/{pool}/drives")
+            | ("DELETE", "/pools/{pool}") => "admin",
+            ("PATCH", "/projects/{project}") => "admin admin:lab",
             _ => panic!("this test does not know the route {action}"),
         }
     }

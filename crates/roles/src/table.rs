@@ -102,6 +102,7 @@ const TABLE: &[(Callers, &[&str])] = &[
     (ALL_VIEWERS, &[
         "GET /api/v1/openapi.json", "GET /api/v1/volumes", "GET /api/v1/volumes/{volume}",
         "GET /api/v1/volumes/{volume}/snapshots", "GET /api/v1/volumes/{volume}/tree", "GET /api/v1/trash",
+        "GET /api/v1/volumes/{volume}/properties", "GET /api/v1/projects", "GET /api/v1/classes", "GET /api/v1/pools",
     ]),
     // These mix all projects. The dashboard's pages need them, so its login does too. blockd also serves `/metrics`.
     (CLUSTER_VIEWERS, &[
@@ -114,10 +115,15 @@ const TABLE: &[(Callers, &[&str])] = &[
         "POST /api/v1/volumes/{volume}/clone", "POST /api/v1/volumes/{volume}/rollback",
         "POST /api/v1/volumes/{volume}/snapshots", "DELETE /api/v1/volumes/{volume}/snapshots/{snapshot}",
         "POST /api/v1/trash/{volume}/restore", "POST /api/v1/jobs/{job}/cancel",
+        "PATCH /api/v1/volumes/{volume}", "POST /api/v1/volumes/{volume}/move",
     ]),
+    (ALL_ADMINS, &["PATCH /api/v1/projects/{project}"]),
     (ADMIN, &[
         "POST /api/v1/nodes/{node}/drain", "POST /api/v1/nodes/{node}/undrain",
         "POST /api/v1/drives/{drive}/drain", "POST /api/v1/drives/{drive}/undrain",
+        "PUT /api/v1/projects/{project}", "DELETE /api/v1/projects/{project}",
+        "PUT /api/v1/classes/{class}", "PATCH /api/v1/classes/{class}", "DELETE /api/v1/classes/{class}",
+        "POST /api/v1/pools/{pool}/drives", "DELETE /api/v1/pools/{pool}", "GET /api/v1/audit",
     ]),
 
     // Between daemons.

@@ -1,5 +1,6 @@
 //! The requests that change the cluster. The leader validates them, exactly as it does for `blockctl`.
 
+use super::catalog::config;
 use super::parse_drive;
 use super::types::Job;
 use super::volumes::Snapshot;
@@ -33,8 +34,14 @@ fn created(volume: v1::VolumeCreated) -> (StatusCode, Json<Created>) {
 pub struct NewVolume {
     name: String,
     size_bytes: u64,
-    /// The number of replicas. The default is 3, or one per node in a smaller cluster.
+    /// The number of replicas. The default is that of the class or project, or else 3, or one per node in a smaller
+    /// cluster.
     copies: Option<u32>,
+    /// The volume's own properties, such as `"class": "standard"`.
+    #[serde(default)]
+    properties: BTreeMap<String, String>,
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
 }
 
 /// Creates a volume.
@@ -51,6 +58,7 @@ pub async fn create_volume(
         name: body.name,
         size: body.size_bytes,
         copies: body.copies.unwrap_or(0),
+        config: config(body.properties, body.labels),
         request_id: request_id(),
         ..Default::default()
     };
@@ -124,6 +132,11 @@ pub struct NewClone {
     name: String,
     /// The snapshot to clone. The default is the volume's current state.
     snapshot: Option<String>,
+    /// The volume's own properties, such as `"class": "standard"`.
+    #[serde(default)]
+    properties: BTreeMap<String, String>,
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
 }
 
 /// Creates a copy-on-write clone of a volume or of one of its snapshots.
@@ -138,8 +151,14 @@ pub async fn clone_volume(
     Json(body): Json<NewClone>,
 ) -> Result<(StatusCode, Json<Created>)> {
     let (name, snapshot) = (body.name, body.snapshot.unwrap_or_default());
-    let request =
-        v1::CloneVolumeRequest { source, snapshot, name, request_id: request_id(), ..Default::default() };
+    let request = v1::CloneVolumeRequest {
+        source,
+        snapshot,
+        name,
+        config: config(body.properties, body.labels),
+        request_id: request_id(),
+        ..Default::default()
+    };
     app.change(&caller, request, Rpc::clone_volume).await.map(created)
 }
 

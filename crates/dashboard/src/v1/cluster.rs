@@ -162,7 +162,7 @@ struct BusyVolume {
 
 /// Raw and usable capacity.
 #[derive(Serialize, ToSchema)]
-struct Capacity {
+pub struct Capacity {
     /// The capacity of all drives.
     raw_bytes: u64,
     /// The allocated space on all drives, counting every copy.

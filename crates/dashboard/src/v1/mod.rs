@@ -4,9 +4,12 @@
 //! field names and units are those of `blockctl --format json`. Their doc comments become the OpenAPI description.
 
 pub mod actions;
+pub mod audit;
+pub mod catalog;
 pub mod cluster;
 pub mod history;
 pub mod login;
+pub mod pools;
 pub mod stream;
 mod types;
 pub mod volumes;

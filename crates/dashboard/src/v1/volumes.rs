@@ -9,6 +9,7 @@ use api::v1;
 use axum::extract::{Path, Query, State};
 use axum::{Extension, Json};
 use client::control::Rpc;
+use client::selector::Selector;
 use proto::DriveId;
 use proto::control::health::STALL_AFTER;
 use serde::{Deserialize, Serialize};
@@ -53,6 +54,8 @@ pub struct VolumesQuery {
     /// Return only volumes in this condition.
     #[param(inline)]
     filter: Option<Filter>,
+    /// Return only volumes whose labels meet all these conditions, such as `env=prod,!keep`.
+    selector: Option<String>,
     /// Names ascend, and all other keys descend. Equal volumes are sorted by name.
     #[param(inline)]
     sort: Option<Sort>,
@@ -84,6 +87,8 @@ struct VolumeSummary {
     /// `healthy`, `degraded`, `creating` or `growing`.
     state: String,
     unhealthy_chunks: u32,
+    class: Option<String>,
+    labels: BTreeMap<String, String>,
     /// The node on which a guest is attached.
     attached: Option<String>,
     #[serde(flatten)]
@@ -133,6 +138,8 @@ fn select(all: &[v1::VolumeSummary], sample: &v1::ClusterSample, query: &Volumes
         copies: volume.copies,
         state: volume.state.clone(),
         unhealthy_chunks: volume.unhealthy_chunks,
+        class: non_empty(&volume.class),
+        labels: volume.labels.clone().into_iter().collect(),
         attached: (volume.attached_node != 0).then(|| node_name(sample, volume.attached_node)),
         activity: busy.get(&*volume.name).map(|volume| Activity::from(*volume)).unwrap_or_default(),
     });
@@ -150,9 +157,15 @@ pub async fn list_volumes(
     Query(query): Query<VolumesQuery>,
 ) -> Result<Json<Volumes>> {
     let (mut volumes, sample) = (app.volumes().await?, app.sample().await?);
-    if let Some(project) = caller.token.rights().and_then(|rights| rights.project) {
-        let own = volumes.iter().filter(|volume| proto::names::project_of(&volume.name) == Some(&project));
-        volumes = own.cloned().collect();
+    let project = caller.token.rights().and_then(|rights| rights.project);
+    let selector = query.selector.as_deref().map(str::parse::<Selector>).transpose();
+    let selector = selector.map_err(|error| Error::malformed(error.to_string()))?;
+    if project.is_some() || selector.is_some() {
+        let is_wanted = |volume: &&v1::VolumeSummary| {
+            project.as_deref().is_none_or(|project| proto::names::project_of(&volume.name) == Some(project))
+                && selector.as_ref().is_none_or(|selector| selector.matches(volume))
+        };
+        volumes = volumes.iter().filter(is_wanted).cloned().collect();
     }
     Ok(Json(select(&volumes, &sample, &query)))
 }
@@ -185,6 +198,8 @@ pub struct Volume {
     policies: Vec<String>,
     /// The hosts of a container orchestrator that may use it.
     published_to: Vec<String>,
+    class: Option<String>,
+    labels: BTreeMap<String, String>,
     session: Option<Session>,
     placement: Vec<Placement>,
     faults: Vec<Fault>,
@@ -284,6 +299,8 @@ pub async fn show_volume(
         snapshots: volume.snapshots,
         policies: volume.policies,
         published_to: volume.publication.map(|publication| publication.hosts).unwrap_or_default(),
+        class: non_empty(&volume.class),
+        labels: volume.labels.into_iter().collect(),
         session,
         placement: placement.collect(),
         faults: faults.collect(),

@@ -27,6 +27,7 @@ fn the_http_api_authenticates_acts_streams_and_outlasts_the_quorum() -> Result<(
     let start = stream.next("overview")?.uint("cluster/last_event")?;
     check_volume_actions(&cluster, &ann)?;
     check_drains(&ann)?;
+    check_projects_and_pools(&cluster, &ann)?;
 
     let first = stream.next("event")?;
     ensure!(first.uint("number")? == start + 1, "{first}");
@@ -202,6 +203,41 @@ fn check_volume_actions(cluster: &Cluster, api: &Https) -> Result<()> {
         ensure!(first + 2000 > volume.uint("created_ms")?, "the history starts before the volume");
         read(api, "/history/capacity?range=year")?.uint("time_ms/0").map(drop)
     })
+}
+
+fn check_projects_and_pools(cluster: &Cluster, api: &Https) -> Result<()> {
+    let send = |client: &Https, method, path: &str, body: Value| {
+        client.send(method, &format!("/api/v1{path}"), &[], Some(&body))
+    };
+    send(api, "PUT", "/classes/gold", json!({"properties": {"iops": "9000"}}))?.expect(204)?;
+    send(api, "PATCH", "/classes/gold", json!({"properties": {"copies": "1"}}))?.expect(204)?;
+    send(api, "PUT", "/projects/lab", json!({"properties": {"quota": "2MiB"}}))?.expect(204)?;
+    let token = cluster.json("token create member --role admin --project lab")?;
+    let member = api.with_token(Some(token.string("token")?));
+    let volume = |name, size| json!({"name": name, "size_bytes": size, "properties": {"class": "gold"}, "labels": {"a": "1", "b": "2"}});
+    post(&member, "/volumes", volume("lab/v", MIB))?.expect(201)?;
+    refused(post(&member, "/volumes", volume("lab/w", 2 * MIB))?, 507, "E2705")?;
+    send(&member, "PATCH", "/projects/lab", json!({"properties": {"quota": "none"}}))?.expect(403)?;
+    send(&member, "PATCH", "/volumes/lab%2Fv", json!({"properties": {"iops": "none"}}))?.expect(403)?;
+    send(&member, "PATCH", "/volumes/lab%2Fv", json!({"labels": {"a": null}}))?.expect(204)?;
+    send(api, "PATCH", "/volumes/lab%2Fv", json!({"properties": {"iops": "500"}}))?.expect(204)?;
+
+    let properties = &read(&member, "/volumes/lab%2Fv/properties")?["properties"];
+    ensure!(properties["iops"] == json!({"value": "500", "source": "local"}), "{properties}");
+    ensure!(properties["copies"] == json!({"value": "1", "source": "class gold"}), "{properties}");
+    ensure!(read(api, "/volumes?selector=b=2,!a")?.strings("volumes", "name")? == ["lab/v"]);
+    ensure!(read(api, "/projects")?["projects"][0]["provisioned_bytes"] == MIB);
+    ensure!(read(api, "/classes")?.strings("classes", "name")?.contains(&"gold".into()));
+    let changes = read(api, "/audit?caller=token/member&object=lab/v&result=ok")?;
+    ensure!(changes.strings("records", "action")? == ["CreateVolume", "SetVolume"], "{changes}");
+
+    post(api, "/pools/fast/drives", json!({"drives": [], "create": true}))?.expect(200)?;
+    ensure!(read(api, "/pools")?.strings("pools", "name")? == ["default", "fast"]);
+    let refusal = post(api, "/volumes/lab%2Fv/move", json!({"pool": "fast"}))?.json()?;
+    ensure!(refusal["code"] == "E2734", "{refusal}");
+    api.send("DELETE", "/api/v1/pools/fast", &[], None)?.expect(204)?;
+    refused(api.send("DELETE", "/api/v1/projects/lab", &[], None)?, 409, "E2703")?;
+    refused(api.send("DELETE", "/api/v1/classes/gold", &[], None)?, 409, "E2703")
 }
 
 fn check_drains(api: &Https) -> Result<()> {
