@@ -1,6 +1,6 @@
 // The dialogs that change the cluster.
 
-import { now, path, request } from './api.js';
+import { get, now, path, request } from './api.js';
 import { field, openDialog, select, textInput } from './dialog.js';
 import { h } from './dom.js';
 import * as format from './format.js';
@@ -38,9 +38,12 @@ function showVolume(name) {
   location.hash = path`#/volumes/${name}`;
 }
 
-export function createVolume() {
+export async function createVolume() {
+  // Without the list, the dialog still works, and its request reports the error.
+  const { classes } = await get('/classes').catch(() => ({ classes: [] }));
+  const names = [['', 'Default'], ...classes.map(({ name }) => [name, name])];
   const copies = [
-    ['', 'Default (3, or one per node)'],
+    ['', 'Default (3, or as the class or project says)'],
     ['3', '3'],
     ['2', '2'],
     ['1', '1 (no redundancy)'],
@@ -48,13 +51,19 @@ export function createVolume() {
   openDialog({
     title: 'Create volume',
     text: 'A volume takes space only for the data that is written to it.',
-    fields: [volumeNameField('Name'), sizeField('Size', 32 * UNITS.GiB), field('Copies', select('copies', copies, ''))],
+    fields: [
+      volumeNameField('Name'),
+      sizeField('Size', 32 * UNITS.GiB),
+      field('Copies', select('copies', copies, '')),
+      field('Class', select('class', names, '')),
+    ],
     submit: 'Create',
     async run(values) {
       await request('POST', '/volumes', {
         name: values.name,
         size_bytes: sizeOf(values),
         copies: Number(values.copies) || null,
+        properties: values.class ? { class: values.class } : {},
       });
       showVolume(values.name);
       return `Created volume ${values.name}`;

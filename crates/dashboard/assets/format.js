@@ -71,3 +71,6 @@ export function meanLatency(io) {
   const seconds = io.read_iops * io.read_latency_seconds + io.write_iops * io.write_latency_seconds;
   return totalIops(io) ? seconds / totalIops(io) : null;
 }
+
+/** Formats properties or labels as `blockctl` takes them. */
+export const pairs = (object) => Array.from(Object.entries(object), (pair) => pair.join('=')).join(' ');

@@ -16,6 +16,7 @@ import * as jobs from './pages/jobs.js';
 import { loginPage } from './pages/login.js';
 import * as nodes from './pages/nodes.js';
 import * as overview from './pages/overview.js';
+import * as projects from './pages/projects.js';
 import * as trash from './pages/trash.js';
 import * as volume from './pages/volume.js';
 import * as volumes from './pages/volumes.js';
@@ -24,6 +25,7 @@ import { empty, failure, heading, icon, notice, tone } from './widgets.js';
 const SECTIONS = {
   overview: 'Overview',
   volumes: 'Volumes',
+  projects: 'Projects and pools',
   nodes: 'Nodes and drives',
   jobs: 'Jobs',
   events: 'Events',
@@ -38,6 +40,7 @@ const PAGES = new Map(
     nodes,
     'nodes/': nodes,
     'drives/': nodes,
+    projects,
     jobs,
     events,
     trash,
@@ -49,6 +52,8 @@ const prefersDark = matchMedia('(prefers-color-scheme: dark)');
 /** The open page, and the state of its loading. */
 let current = null;
 let loginError = null;
+/** Whether the navigation offers the page of projects, and the last event at which that was checked. */
+const projectsLink = { isShown: false, checkedAt: null };
 
 /** Returns the part of the URL that selects the page. */
 const address = () => location.hash.split('?')[0];
@@ -77,6 +82,7 @@ async function reload() {
   if (visit.isLoading || !canLoad || !isInUse) return;
   Object.assign(visit, { isLoading: true, isOutdated: false });
   try {
+    checkProjectsLink();
     await visit.page.load();
     Object.assign(visit, { isLoaded: true, error: null });
   } catch (error) {
@@ -85,6 +91,17 @@ async function reload() {
   }
   visit.isLoading = false;
   if (visit === current) (visit.isOutdated ? reload : draw)();
+}
+
+function checkProjectsLink() {
+  const { outage, cluster } = state.overview;
+  if (projectsLink.isShown || outage || projectsLink.checkedAt === cluster.last_event) return;
+  projectsLink.checkedAt = cluster.last_event;
+  // The page does not wait for the result, which the next update draws.
+  projects.isRelevant().then(
+    (isRelevant) => (projectsLink.isShown = isRelevant),
+    () => (projectsLink.checkedAt = null),
+  );
 }
 
 function draw() {
@@ -146,6 +163,7 @@ function sidebar() {
     jobs: counter(cluster.jobs_running, 'busy'),
   };
   const link = ([section, label]) =>
+    (section !== 'projects' || projectsLink.isShown) &&
     h(
       'a',
       { href: `#/${section}`, 'aria-current': section === current.section && 'page' },

@@ -29,6 +29,7 @@ const FILES: &[(&str, &[u8])] = files![
     "pages/login.js",
     "pages/nodes.js",
     "pages/overview.js",
+    "pages/projects.js",
     "pages/trash.js",
     "pages/volume.js",
     "pages/volumes.js",

@@ -25,11 +25,22 @@ import {
 const TREE_INTERVAL_MS = 20000;
 /** The number of snapshots or clones that a branch of the tree shows at first. */
 const BRANCH_MAX = 12;
+/** The properties that the page shows unless they have their default value. */
+const SETTINGS = {
+  class: 'Class',
+  pool: 'Pool',
+  failure_domain: 'Failure domain',
+  zones: 'Zones',
+  iops: 'IOPS limit',
+  throughput: 'Throughput limit',
+  grow_up_to: 'Grows up to',
+  expires: 'Expires',
+};
 
 export function open({ name, reload }) {
   const charts = new IoCharts({ volume: name });
   const expanded = new Set();
-  let volume, tree, treeVersion;
+  let volume, settings, tree, treeVersion;
 
   async function load() {
     volume = await get(path`/volumes/${name}`);
@@ -39,6 +50,7 @@ export function open({ name, reload }) {
       Math.floor(Date.now() / TREE_INTERVAL_MS),
     ].join();
     const loadTree = async () => {
+      settings = (await get(path`/volumes/${name}/properties`)).properties;
       tree = new Map(Object.entries((await get(path`/volumes/${name}/tree`)).volumes));
       treeVersion = version;
     };
@@ -78,7 +90,7 @@ export function open({ name, reload }) {
         action('Delete', () => actions.deleteVolume(volume), 'danger'),
       ),
       h('div.problems', problems(volume)),
-      h('section.card.properties', properties(volume)),
+      h('section.card.properties', properties(volume, settings)),
       h('div.subheading', h('h2', 'Guest I/O'), charts.rangePicker(reload)),
       charts.view(volume.io),
       h(
@@ -122,12 +134,16 @@ function problems({ name, session, faults, resync }) {
   ];
 }
 
-function properties(volume) {
+function properties(volume, settings) {
   const { session, parent, policies, published_to: hosts } = volume;
   const attachment =
     session?.kind === 'guest'
       ? [nodeLink(session.node), muted(session.node_up ? ` for ${format.since(session.since_ms)}` : ' (node is down)')]
       : muted('Not attached');
+  const setting = ([key, label]) => {
+    const { value, source } = settings[key];
+    return source !== 'default' && value !== 'none' && [label, value, source !== 'local' && muted(` (${source})`)];
+  };
   return facts(
     ['Attached to', attachment],
     ['Size', format.bytes(volume.size_bytes)],
@@ -138,6 +154,8 @@ function properties(volume) {
     parent && ['Based on', parent.includes(' ') ? parent : volumeLink(parent)],
     policies.length > 0 && ['Snapshot policies', policies.join(', ')],
     hosts.length > 0 && ['Published to', hosts.join(', ')],
+    ...Object.entries(SETTINGS).map(setting),
+    Object.keys(volume.labels).length > 0 && ['Labels', format.pairs(volume.labels)],
   );
 }
 

@@ -35,7 +35,11 @@ let lastInputMs = 0;
 for (const type of ['pointermove', 'keydown']) addEventListener(type, () => (lastInputMs = Date.now()));
 
 const COLUMNS = [
-  { title: 'Name', sort: 'name', cell: ({ name }) => volumeLink(name) },
+  {
+    title: 'Name',
+    sort: 'name',
+    cell: (volume) => [volumeLink(volume.name), volume.class && h('small', volume.class)],
+  },
   {
     title: 'State',
     sort: 'state',

@@ -31,6 +31,7 @@ fn a_browser_manages_volumes_and_follows_failures() -> Result<()> {
 
     manage_a_volume(&cluster, &browser)?;
     follow_a_failure(&cluster, &browser)?;
+    use_a_project(&cluster, &browser)?;
     let state = browser.evaluate("[window.neverReloaded, window.injected ?? null, document.cookie]")?;
     ensure!(state == json!([true, null, ""]), "{state}");
     use_a_read_only_link(&cluster, &api, &browser)?;
@@ -149,6 +150,22 @@ fn follow_a_failure(cluster: &Cluster, browser: &Browser) -> Result<()> {
     browser.wait_for("//main//header//button[.='Undrain']")?;
     tour(browser, "busy", &["jobs"])?;
     browser.wait_for(&format!("//td[contains(., 'node {victim}')]"))
+}
+
+fn use_a_project(cluster: &Cluster, browser: &Browser) -> Result<()> {
+    let links = browser.evaluate("document.querySelectorAll('nav a').length")?;
+    ensure!(links == SECTIONS.len(), "a cluster without projects has {links} pages");
+    cluster.ctl("project create lab quota=2TiB class=standard")?;
+    cluster.ctl("pool create fast")?;
+    browser.click("//nav/a[contains(., 'Projects')]")?;
+    browser.click("//td/a[.='lab']")?;
+    browser.click("//main//header//button[.='Create volume']")?;
+    browser.fill("//dialog//input[@name='size']", "0.125")?;
+    submit(browser, "name", "lab/db", "Created volume lab/db")?;
+    cluster.ctl("volume label lab/db team=genomics")?;
+    browser.wait_for("//div[dt='IOPS limit']/dd[.='5000 (class standard)']")?;
+    browser.wait_for("//dd[.='team=genomics']")?;
+    tour(browser, "busy", &["volumes/lab%2Fdb", "projects", "volumes"])
 }
 
 fn use_a_read_only_link(cluster: &Cluster, api: &Https, browser: &Browser) -> Result<()> {
