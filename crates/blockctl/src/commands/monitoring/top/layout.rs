@@ -241,7 +241,8 @@ mod tests {
     #[test]
     fn a_narrow_screen_keeps_the_rates_of_the_busiest_volume() {
         let lines = frame(&mut state(), 80, 24);
-        let (header, first) = (&lines[6].text, &lines[7].text);
+        let (header, stalled, first) = (&lines[6].text, &lines[7].text, &lines[8].text);
+        assert!(stalled.starts_with("y@"), "{stalled}");
         assert!(header.contains("W-LAT") && !header.contains("SIZE"), "{header}");
         assert!(first.starts_with("xxx") && first.contains("x~") && first.contains("1234"), "{first}");
     }
