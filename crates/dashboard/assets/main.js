@@ -25,7 +25,7 @@ import { empty, failure, heading, icon, notice, tone } from './widgets.js';
 const SECTIONS = {
   overview: 'Overview',
   volumes: 'Volumes',
-  projects: 'Projects and pools',
+  projects: 'Projects',
   nodes: 'Nodes and drives',
   jobs: 'Jobs',
   events: 'Events',
