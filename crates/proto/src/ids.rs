@@ -47,7 +47,7 @@ id!(/// Numbers the connections that a process initiates. The acceptor serves on
     ConnectionNumber(u64), "conn");
 id!(/// A random ID for a mutating request to metad. metad caches the first response, so retries are safe.
     RequestId(u128), "r");
-id!(/// Identifies a block's encryption key. Only 0, which means unencrypted, is in use.
+id!(/// A reserved field of a write record, which is always 0. An encrypted branch has one key for all its blocks.
     KeyId(u32), "k");
 id!(/// The index of an entry in metad's Raft log.
     LogIndex(u64), "log");

@@ -11,6 +11,7 @@
 //! - [`replication`] defines the state that sessions, drives and metad agree on.
 //! - [`wire`] is the data plane between nodes. Read [`message`] first.
 //! - [`control`] is the control plane between a node and metad.
+//! - [`keys`] defines the keys of encrypted volumes.
 //! - [`compat`] lets the formats of both planes grow from release to release.
 //! - [`payload`], [`time`], [`collections`], [`text`] and [`exit`] are utilities.
 //!
@@ -23,6 +24,7 @@ pub mod compat;
 pub mod control;
 pub mod exit;
 pub mod ids;
+pub mod keys;
 pub mod limits;
 pub mod names;
 pub mod payload;

@@ -20,6 +20,7 @@ use crate::ids::{
     NodeId, ProcessNumber, RequestId, VolumeId,
 };
 use crate::inventory::BranchInventory;
+use crate::keys::{BranchKeys, DataKey, DataKeyId};
 use crate::space::{MeasureRequest, MeasureResult};
 use crate::time::Span;
 use crate::units::Geometry;
@@ -262,6 +263,8 @@ pub enum JobBlocker {
         /// The snapshot's generation.
         generation: Generation,
     },
+    /// The node has not received the keys of the encrypted volume.
+    KeyUnavailable,
 }
 
 /// The phase of a session.
@@ -339,6 +342,8 @@ pub enum MetaRequest {
         /// If a connected guest continues, the epoch that it last used on this node. metad refuses the
         /// request if a guest on another node has attached since.
         resume_epoch: Option<Epoch>,
+        /// The data keys that the attachment holds, if any. A guest that lacks one gets [`MetaRefusal::KeysNeeded`].
+        keys: Option<Vec<DataKeyId>>,
     },
     /// Ends a session. The response is [`MetaResponse::Ok`].
     Detach {
@@ -540,6 +545,12 @@ pub enum MetaRequest {
         /// The branches and replicas in this part.
         branches: Vec<BranchInventory>,
     },
+    /// Requests data keys. The response is [`MetaResponse::Keys`] or [`MetaRefusal::KeyUnavailable`]. metad's I/O
+    /// layer responds by itself, so that no unwrapped key enters the replicated state.
+    Unlock {
+        /// The keys to unwrap.
+        keys: Vec<DataKeyId>,
+    },
 }
 
 impl MetaRequest {
@@ -550,6 +561,8 @@ impl MetaRequest {
             MetaRequest::Attach { .. } | MetaRequest::Created { .. } | MetaRequest::DriveMounted { .. } => {
                 Span::secs(3)
             }
+            // This outlasts metad's own timeout for the key service, so that the node learns the reason for a failure.
+            MetaRequest::Unlock { .. } => Span::secs(4),
             // A host that shuts down may take the metad leader with it, so this outlasts an election.
             MetaRequest::Stopped { .. } => Span::secs(2),
             _ => Span::secs(1),
@@ -611,6 +624,8 @@ pub struct Attached {
     pub loss_accepted: bool,
     /// The drives that Raft marks as down.
     pub down: Vec<DriveId>,
+    /// The keys of the branch and of its parents, or `None` if none of them is encrypted.
+    pub keys: Option<BranchKeys>,
 }
 
 /// Everything that a snapshot reader needs to start. It looks up replica locations with
@@ -623,6 +638,8 @@ pub struct SnapshotInfo {
     pub geometry: Geometry,
     /// The snapshot's own view, followed by the views from which absent blocks are read.
     pub levels: Vec<Level>,
+    /// The keys of the branch and of its parents, or `None` if none of them is encrypted.
+    pub keys: Option<BranchKeys>,
 }
 
 /// One volume in the response to [`MetaRequest::Volumes`].
@@ -699,6 +716,16 @@ pub enum MetaRefusal {
         /// The removed drive.
         drive: DriveId,
     },
+    /// The volume is encrypted, and the node must first get its keys with [`MetaRequest::Unlock`].
+    KeysNeeded {
+        /// The keys of the volume's branch and of its parents.
+        keys: BranchKeys,
+    },
+    /// metad cannot unwrap a data key.
+    KeyUnavailable {
+        /// The cause, for the operator.
+        reason: String,
+    },
 }
 
 /// The session on another node to which a remote attachment forwards its reads during a live migration.
@@ -716,6 +743,8 @@ pub struct RemoteSession {
     pub node: NodeId,
     /// The session's epoch.
     pub epoch: Epoch,
+    /// The keys of the branch and of its parents, or `None` if none of them is encrypted.
+    pub keys: Option<BranchKeys>,
 }
 
 /// metad's response to a [`MetaRequest`]. If no response arrives, the outcome is unknown and the node
@@ -784,6 +813,8 @@ pub enum MetaResponse {
         /// The number of the placement whose records the session must create, if any.
         placement: Option<u32>,
     },
+    /// The response to [`MetaRequest::Unlock`].
+    Keys(Vec<(DataKeyId, DataKey)>),
 }
 
 /// The information that a node needs about each peer.

@@ -6,6 +6,7 @@
 
 use crate::generations::Generations;
 use crate::ids::{BranchId, ChunkIndex, Generation, Incarnation, LogIndex};
+use crate::keys::DataKeyId;
 use crate::limits::{LINEAGE_BITS, NAME_MAX, VOLUME_SIZE_MAX};
 use serde::{Deserialize, Serialize};
 
@@ -30,11 +31,12 @@ impl CommitIndex {
     }
 }
 
-/// The name and trash state of a branch's volume. Drives store it for recovery without metad.
+/// The name, trash state and key of a branch's volume. Drives store it for recovery without metad.
 ///
 /// Names are reused, so only the newest label of a branch counts, and of two branches with the same name,
 /// only the one with the newer label can still have it.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+#[serde(from = "EncodedLabel", into = "EncodedLabel")]
 pub struct VolumeLabel {
     /// The volume's name.
     pub name: String,
@@ -42,14 +44,53 @@ pub struct VolumeLabel {
     pub in_trash: bool,
     /// A commit index at which the other fields were true.
     pub as_of: CommitIndex,
+    /// The data key of an encrypted branch, which never changes. Without it, a branch that is recovered from the drives
+    /// would be taken for an unencrypted one.
+    pub key: Option<DataKeyId>,
+}
+
+/// The encoding of a [`VolumeLabel`]. Labels lie in the middle of other messages, where no field can be added.
+#[derive(Serialize, Deserialize)]
+struct EncodedLabel(String, LabelState, CommitIndex);
+
+/// The first two variants are encoded like the `bool` that feature level 1 has in this place.
+#[derive(Serialize, Deserialize)]
+enum LabelState {
+    Live,
+    InTrash,
+    Encrypted { in_trash: bool, key: DataKeyId },
+}
+
+impl From<VolumeLabel> for EncodedLabel {
+    fn from(VolumeLabel { name, in_trash, as_of, key }: VolumeLabel) -> EncodedLabel {
+        let state = match key {
+            Some(key) => LabelState::Encrypted { in_trash, key },
+            None if in_trash => LabelState::InTrash,
+            None => LabelState::Live,
+        };
+        EncodedLabel(name, state, as_of)
+    }
+}
+
+impl From<EncodedLabel> for VolumeLabel {
+    fn from(EncodedLabel(name, state, as_of): EncodedLabel) -> VolumeLabel {
+        let (in_trash, key) = match state {
+            LabelState::Live => (false, None),
+            LabelState::InTrash => (true, None),
+            LabelState::Encrypted { in_trash, key } => (in_trash, Some(key)),
+        };
+        VolumeLabel { name, in_trash, as_of, key }
+    }
 }
 
 impl VolumeLabel {
-    /// Replaces this label with `other` if that is newer.
+    /// Replaces this label with `other` if that is newer. A key that either of them names is kept.
     pub fn update(&mut self, other: &VolumeLabel) {
+        let key = self.key.or(other.key);
         if other.as_of > self.as_of {
             self.clone_from(other);
         }
+        self.key = key;
     }
 }
 

@@ -408,6 +408,8 @@ struct RawBranch {
     relink_generation: U32,
     reserved: U32,
     compared_seq: U64,
+    /// The ID of the data key, or 0 if the branch is not encrypted.
+    key: U64,
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
@@ -518,6 +520,7 @@ impl RawBranch {
         raw.name_length = u8::try_from(length).expect("at most NAME_MAX");
         raw.flags = u8::from(branch.label.in_trash) | (u8::from(branch.retention.has_volume) << 1);
         raw.label_index = branch.label.as_of.0.into();
+        raw.key = branch.label.key.map_or(0, |key| key.0).into();
         raw.name[..length].copy_from_slice(&name[..length]);
         raw.epoch = branch.epoch.0.into();
         raw.branch = branch.branch.0.into();
@@ -576,6 +579,7 @@ impl RawBranch {
                 name: std::str::from_utf8(name).ok()?.to_owned(),
                 in_trash: self.flags & 1 != 0,
                 as_of: CommitIndex(self.label_index.get()),
+                key: (self.key.get() != 0).then(|| proto::keys::DataKeyId(self.key.get())),
             },
             retention: RetentionRecord {
                 index: CommitIndex(self.list_index.get()),
@@ -733,7 +737,8 @@ mod tests {
                     branch: BranchId(numbers[1]), generation: Generation(small[2].max(1)), size: if parent { VOLUME_SIZE_MAX } else { (numbers[4] % VOLUME_SIZE_MAX) & !511 },
                 }) }),
                 geometry: Geometry { size: numbers[7] % VOLUME_SIZE_MAX, chunk_shift: 24 }, retention,
-                label: VolumeLabel { name: "v".repeat(NAME_MAX), in_trash: parent, as_of: CommitIndex(numbers[5]) },
+                label: VolumeLabel { name: "v".repeat(NAME_MAX), in_trash: parent, as_of: CommitIndex(numbers[5]),
+                    key: has_volume.then(|| proto::keys::DataKeyId(numbers[2].max(1))) },
             });
             let location = ReplicaLocation { node: NodeId(small[3]), drive: DriveId(numbers[3]), incarnation: Incarnation(numbers[4]) };
             let member = Member { location, state: MemberState::Stale };

@@ -97,7 +97,12 @@ fn info() -> impl Strategy<Value = BranchInfo> {
     (any::<u64>(), "[a-z]{1,20}", prop::option::of((any::<u64>(), any::<u32>()))).prop_map(
         |(branch, name, parent)| BranchInfo {
             branch: BranchId(branch),
-            label: crate::VolumeLabel { name, in_trash: branch % 2 == 0, as_of: crate::CommitIndex(branch) },
+            label: crate::VolumeLabel {
+                name,
+                in_trash: branch % 2 == 0,
+                as_of: crate::CommitIndex(branch),
+                key: (branch % 3 == 1).then_some(crate::keys::DataKeyId(branch)),
+            },
             geometry: Geometry { size: 1 << 30, chunk_shift: 28 },
             parent: parent.map(|(b, g)| (BranchId(b), Generation(g))),
             relink: parent.map(|(_, g)| crate::Relink { from: Generation(g), parent: None }),
