@@ -91,6 +91,7 @@ pub fn run<C: StateMachine>(
         process: state.process,
         boot_id: boot_id().context("cannot read the kernel's boot id")?,
         seed: daemon::random_u64().context("cannot get random bytes from the kernel")?,
+        new_cipher: keys::xts::new_cipher,
     });
     let nbd_address = nbd_address(config, &listeners, &data.address)?;
     let monitoring = prepare_monitoring(config, &state, &data)?;

@@ -29,6 +29,8 @@ pub struct NodeParams {
     pub boot_id: [u8; 16],
     /// The seed for request ids, which are the node's only use of randomness.
     pub seed: u64,
+    /// Creates the ciphers of encrypted volumes.
+    pub new_cipher: proto::keys::NewCipher,
 }
 
 /// A drive to add to a node. The I/O layer keeps its file descriptor and lock.
@@ -219,6 +221,9 @@ pub enum ExportError {
     /// The node is shutting down.
     #[error("blockd is shutting down on that node. Retry after it has restarted, or connect to another node")]
     ShuttingDown,
+    /// The volume is encrypted, and metad cannot unwrap its key, for the given reason.
+    #[error("it is encrypted, and its key is unavailable: {0}. Run `blockctl key status`, then retry")]
+    KeyUnavailable(String),
 }
 
 impl ExportError {
@@ -231,6 +236,7 @@ impl ExportError {
             MetaRefusal::AttachedElsewhere { name, epoch, .. } => {
                 ExportError::AttachedElsewhere { holder: name.clone(), epoch: epoch.0 }
             }
+            MetaRefusal::KeyUnavailable { reason } => ExportError::KeyUnavailable(reason.clone()),
             other => ExportError::Timeout(format!("metad refused: {}", describe_refusal(other))),
         }
     }

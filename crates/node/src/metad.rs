@@ -30,6 +30,8 @@ pub(crate) enum Purpose {
     Session(AttachmentId, Instance, u64),
     /// A request from a snapshot reader, with the reader's own token.
     Reader(AttachmentId, Instance, u64),
+    /// A request for the data keys of an attachment.
+    Unlock(AttachmentId),
     Heartbeat,
     /// A request to confirm a drive's mount.
     ConfirmDrive(DriveIndex),

@@ -145,6 +145,8 @@ pub fn describe_refusal(refusal: &MetaRefusal) -> String {
         MetaRefusal::RolledBack => "the drive was restored from an image or copied".into(),
         MetaRefusal::UnknownNode => "this node is not registered with metad yet".into(),
         MetaRefusal::UnknownDrive => "the drive is not registered with metad".into(),
+        MetaRefusal::KeysNeeded { .. } => "the volume's keys have not arrived yet".into(),
+        MetaRefusal::KeyUnavailable { reason } => format!("the volume's key is unavailable: {reason}"),
         MetaRefusal::Removed { .. } => "the drive was removed from the cluster".into(),
         MetaRefusal::Exhausted => "the volume has run out of session epochs".into(),
     }

@@ -54,6 +54,8 @@ pub struct Bugs {
     pub detach_under_snapshot: bool,
     /// Shows the guest a larger size before all drives have recorded it.
     pub grow_before_size_recorded: bool,
+    /// Decrypts the blocks that a clone inherits with the clone's own key.
+    pub own_key_for_parent: bool,
 }
 
 /// The enabled bugs. Without the `bugs` feature, every check compiles to `false`.

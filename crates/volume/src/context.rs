@@ -8,6 +8,7 @@
 use crate::bugs::Seeded;
 use crate::event::{Effect, Leases, Notice};
 use crate::index::{DriveIx, Slot, SlotSet, Table};
+use crate::keyring::Keyring;
 use crate::membership::Membership;
 use crate::membership::chunk::Replica;
 use crate::membership::peers::Peers;
@@ -68,6 +69,7 @@ pub(crate) struct Context {
     pub generation: Generation,
     /// The volume's geometry as the guest sees it.
     pub geometry: Geometry,
+    pub keys: Keyring,
     pub phase: Phase,
     pub bugs: Seeded,
     /// Set when something other than ordinary guest I/O has changed. The session then advances all its parts
@@ -95,6 +97,7 @@ impl Context {
             epoch: attached.epoch,
             generation: attached.views.head,
             geometry: attached.geometry,
+            keys: Keyring::new(attached.keys.as_ref()),
             phase: if attached.placement.is_some() { Phase::Creating } else { Phase::Fencing },
             bugs: Seeded::default(),
             dirty: true,

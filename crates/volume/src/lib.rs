@@ -38,6 +38,7 @@
 //! | `recovery` | fencing and reconciliation at the start of a session; comparison; resync; repair of bad blocks |
 //! | `lifecycle` | creation and growth, snapshots, closing |
 //! | `clone` | reading from a clone's parents and from snapshots |
+//! | `keyring` | encryption and decryption of blocks |
 //! | `jobs` | flatten, consolidation and shrink |
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -49,6 +50,7 @@ pub mod event;
 mod index;
 mod io;
 mod jobs;
+mod keyring;
 mod lifecycle;
 mod membership;
 mod recovery;
@@ -59,5 +61,6 @@ mod session;
 pub use bugs::Bugs;
 pub use clone::snapshot_reader::{ReaderEffect, ReaderEvent, SnapshotReader};
 pub use event::{CloseReason, Effect, Event, Leases, Notice, WaitReason};
+pub use keyring::Keyring;
 pub use request::{Finding, GuestData, GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 pub use session::Session;

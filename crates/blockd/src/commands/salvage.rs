@@ -7,6 +7,7 @@ use proto::text::{format_size, parse_size};
 use serde_json::{Value, json};
 use std::fs::OpenOptions;
 use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -19,7 +20,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const EXAMPLES: &str = "Examples:
   blockd salvage --drives /dev/sdb,/dev/sdc
   blockd salvage --drives /dev/sdb,/dev/sdc web web.img
-  blockd salvage --drives /dev/sdb,/dev/sdc --generation 4 web web-snapshot.img";
+  blockd salvage --drives /dev/sdb,/dev/sdc --generation 4 web web-snapshot.img
+  blockd salvage --drives /dev/sdb,/dev/sdc --keys keys.json secret secret.img";
 
 #[derive(clap::Args)]
 #[command(
@@ -48,19 +50,42 @@ pub struct Arguments {
     /// since [default: the size known to the drives]
     #[arg(long, value_parser = parse_size, requires = "volume")]
     size: Option<u64>,
+    /// For an encrypted volume, a file from `blockctl key export`. The image is not encrypted.
+    #[arg(long, value_name = "FILE", requires = "volume")]
+    keys: Option<PathBuf>,
+    /// The key file with the wrapping key for --keys.
+    #[arg(long, value_name = "FILE", default_value = keys::DEFAULT_FILE, requires = "keys")]
+    key_file: PathBuf,
     /// Check the drives, the volume and the image file, but recover nothing.
     #[arg(long)]
     dry_run: bool,
 }
 
+/// Unwraps the keys that the volume needs, as far as the export contains them.
+fn unlock(salvage: &mut Salvage, arguments: &Arguments) -> anyhow::Result<()> {
+    let (Some(name), Some(export)) = (&arguments.volume, &arguments.keys) else { return Ok(()) };
+    let branch = salvage.find(name).context("cannot select the volume")?;
+    let needed = salvage.keys_needed(branch, arguments.generation.map(Generation));
+    let read = || Ok::<_, anyhow::Error>(keys::export::read(&std::fs::read_to_string(export)?)?);
+    let mut wrapped = read().with_context(|| format!("cannot read the keys in {}", export.display()))?;
+    wrapped.retain(|key| needed.contains(&key.id));
+    let unwrapped = keys::WrappingKeys::load(&arguments.key_file).and_then(|file| file.unwrap(&wrapped));
+    unwrapped
+        .context("cannot unwrap the volume's keys (see --key-file)")?
+        .iter()
+        .for_each(|key| salvage.unlock(key));
+    Ok(())
+}
+
 pub fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
-    let salvage = Salvage::open(&arguments.drives).context("cannot open the drives")?;
+    let mut salvage = Salvage::open(&arguments.drives).context("cannot open the drives")?;
     for reason in &salvage.unreadable {
         eprintln!("warning: skipping an unreadable drive: {reason}");
     }
     for reason in salvage.damaged() {
         eprintln!("warning: reading a damaged drive as far as possible: {reason}");
     }
+    unlock(&mut salvage, &arguments)?;
     let (mut report, complete) = match (&arguments.volume, &arguments.out) {
         (Some(name), Some(out)) => {
             let branch = salvage.find(name).context("cannot select the volume")?;
@@ -70,7 +95,8 @@ pub fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
             }
             // Write to a temporary name, so that a file with the final name is always finished.
             let part = PathBuf::from(format!("{}.part", out.display()));
-            let file = OpenOptions::new().write(true).create_new(true).open(&part);
+            let mode = if branch.label.key.is_some() { 0o600 } else { 0o666 };
+            let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&part);
             let file = file.with_context(|| {
                 format!("cannot create {} (remove it if an interrupted run left it behind)", part.display())
             })?;
@@ -139,6 +165,7 @@ fn describe_branch(branch: &Branch) -> Value {
         "name": branch.label.name,
         "in_trash": branch.label.in_trash,
         "size": branch.geometry.size,
+        "key": branch.label.key.map(|key| key.to_string()),
         "is_volume": branch.is_volume,
         "parent": branch.parent.map(|(p, _)| p.to_string()),
         "retained_generations": format_generations(&branch.retained),

@@ -13,6 +13,7 @@
 use crate::device::{Access, Drive, READ_ONLY_LOCK_WAIT, open};
 use crate::state_dir::boot_id;
 use proto::inventory::{BranchInventory, ReplicaInventory};
+use proto::keys::{Cipher, DataKeyId};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, EXTENT, LINEAGE_BITS};
 use proto::message::View;
 use proto::record::Checksum;
@@ -23,6 +24,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use store::event::{Event, IoOp, IoResult};
 use store::inspect::superblock;
 use store::view::{BlockView, BytesAt};
@@ -60,6 +62,11 @@ pub enum SalvageError {
     /// The requested generation is not retained.
     #[error("volume \"{name}\" does not retain generation {generation}; its retained generations are {kept}")]
     Generation { name: String, generation: u32, kept: String },
+    /// The volume needs a data key that was not supplied.
+    #[error(
+        "volume \"{name}\" is encrypted with key {key}. Use --keys with a file from `blockctl key export` that contains it"
+    )]
+    KeyMissing { name: String, key: DataKeyId },
     /// The image could not be written, or the boot id could not be read.
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -162,6 +169,7 @@ pub struct Salvage {
     cluster: ClusterId,
     sources: Vec<Source>,
     branches: BTreeMap<BranchId, Branch>,
+    ciphers: BTreeMap<DataKeyId, Rc<dyn Cipher>>,
     /// One error message per drive that could not be used at all.
     pub unreadable: Vec<String>,
 }
@@ -265,12 +273,24 @@ impl Salvage {
         }
         let Some(cluster) = cluster else { return Err(SalvageError::NoDrive(unreadable)) };
         let branches = branches(&sources);
-        Ok(Salvage { cluster, sources, branches, unreadable })
+        Ok(Salvage { cluster, sources, branches, ciphers: BTreeMap::new(), unreadable })
     }
 
     /// Returns all branches, ordered by id.
     pub fn branches(&self) -> impl Iterator<Item = &Branch> {
         self.branches.values()
+    }
+
+    /// Returns the data keys that reading a branch, or its generation `at`, takes.
+    #[must_use]
+    pub fn keys_needed(&self, branch: &Branch, at: Option<Generation>) -> BTreeSet<DataKeyId> {
+        // Every ancestor that supplies any chunk also supplies the first one.
+        self.levels(branch, at, ChunkIndex(0)).iter().filter_map(|level| level.key).collect()
+    }
+
+    /// Supplies a data key.
+    pub fn unlock(&mut self, key: &proto::keys::DataKey) {
+        self.ciphers.insert(keys::id_of(key), keys::xts::new_cipher(key));
     }
 
     /// Finds a volume by its name, preferably outside the trash, or any branch by its id, such as `b12`.
@@ -318,7 +338,7 @@ impl Salvage {
     /// `size` bytes. `progress` receives the number of bytes processed after each chunk.
     ///
     /// # Errors
-    /// Fails if the requested state is not retained or the file cannot be written. Unreadable data is not an
+    /// Fails if the requested state is not retained, a key is missing, or the file cannot be written. Unreadable data is not an
     /// error and appears in the report.
     pub fn write_image(
         &self,
@@ -335,6 +355,11 @@ impl Salvage {
         if at.is_none() && !branch.is_volume {
             let kept = format_generations(&branch.retained);
             return Err(SalvageError::NotAVolume { name: branch.id.to_string(), kept });
+        }
+        if let Some(key) =
+            self.keys_needed(branch, at).into_iter().find(|key| !self.ciphers.contains_key(key))
+        {
+            return Err(SalvageError::KeyMissing { name: branch.label.name.clone(), key });
         }
         out.set_len(size)?;
         let mut report = Report::default();
@@ -366,7 +391,7 @@ impl Salvage {
             if copies.is_none() && known.is_some_and(|b| chunk.0 >= b.geometry.chunks()) {
                 break;
             }
-            levels.push(Level { branch: id, view, copies, end });
+            levels.push(Level { branch: id, view, copies, end, key: known.and_then(|b| b.label.key) });
             let applies = |relink: &proto::Relink| !matches!(view, View::At(at) if at < relink.from);
             let parent = match known.and_then(|b| b.relink).filter(applies) {
                 Some(relink) => {
@@ -423,6 +448,9 @@ impl Salvage {
             if !good {
                 bytes.fill(0);
                 block.state = Content::Lost;
+            } else if let Some(key) = levels[block.level].key {
+                let ciphertext = PageBuf::copy_of(bytes);
+                self.ciphers[&key].decrypt(offset / BLOCK as u64 + u64::from(i), ciphertext.bytes(), bytes);
             }
         }
         for (i, block) in expected.iter().enumerate().take_while(|(i, _)| i * BLOCK < length) {
@@ -558,6 +586,8 @@ struct Level<'a> {
     copies: Option<&'a ChunkReplicas>,
     /// The level supplies only the blocks of the chunk below this one.
     end: u64,
+    /// The key with which its blocks are encrypted.
+    key: Option<DataKeyId>,
 }
 
 /// The expected content of one block.

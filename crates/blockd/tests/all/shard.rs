@@ -101,7 +101,12 @@ fn volumes(query: &VolumeQuery) -> MetaResponse {
     if let VolumeQuery::Info(_, name) = query {
         if name == "mem@s" {
             let (volume, geometry) = (VolumeId(1), Geometry { size: SIZE / 2, ..geometry });
-            return MetaResponse::Snapshot(Box::new(SnapshotInfo { volume, geometry, levels: vec![] }));
+            return MetaResponse::Snapshot(Box::new(SnapshotInfo {
+                volume,
+                geometry,
+                levels: vec![],
+                keys: None,
+            }));
         }
         v.truncate(1);
     }

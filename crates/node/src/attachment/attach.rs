@@ -95,6 +95,19 @@ impl Attaching {
         }
     }
 
+    /// Abandons the current request, and sends a new one at the time `at`.
+    pub fn start_over_at(&mut self, cx: &mut Context, at: Time) {
+        (self.request_id, self.target, self.send_at) = (cx.metad.new_request_id(), None, at);
+    }
+
+    /// Schedules the next request after an attempt to get keys has ended, possibly with a `failure`.
+    pub fn on_keys_response(&mut self, retry_at: Time, failure: Option<MetaRefusal>) {
+        self.refusal = failure;
+        if self.token.is_none() {
+            self.send_at = retry_at;
+        }
+    }
+
     /// Returns the error for an export that has timed out in this phase.
     pub fn timeout_error(&self) -> ExportError {
         self.refusal.as_ref().map_or(ExportError::MetadUnavailable, ExportError::from_refusal)
@@ -136,6 +149,7 @@ impl Attaching {
             MetaRefusal::NotReady
             | MetaRefusal::Shrinking { .. }
             | MetaRefusal::UnknownNode
+            | MetaRefusal::KeysNeeded { .. }
             | MetaRefusal::Frozen => AfterRefusal::Retry,
             // The epoch granted to this request ended before the response arrived. A new request gets either a new
             // epoch or the real reason.
@@ -173,6 +187,7 @@ impl Attachment {
                 kind: self.kind,
                 force: attaching.force && resume_epoch.is_some(),
                 resume_epoch,
+                keys: Some(self.keys.ring.held()).filter(|keys| !keys.is_empty()),
             }
         };
         // Earlier copies stay outstanding, and the first response to arrive is used.
@@ -222,6 +237,18 @@ impl Attachments {
             return;
         }
         (attaching.token, attaching.send_at) = (None, cx.now + RETRY_INTERVAL);
+        let needed = match &response {
+            MetaResponse::Refused(MetaRefusal::KeysNeeded { keys }) => Some(keys),
+            // These can lack keys if the name has passed to another volume since metad checked them.
+            MetaResponse::Attached(new) if new.kind == SessionKind::Guest => new.keys.as_ref(),
+            MetaResponse::RemoteSession(session) => session.keys.as_ref(),
+            MetaResponse::Snapshot(snapshot) => snapshot.keys.as_ref(),
+            _ => None,
+        };
+        let attachment = self.all.get_mut(&id).expect("the attachment was found above");
+        if needed.is_some() && !attachment.require_keys(cx, id, needed) {
+            return self.release_unused_epoch(cx, &response);
+        }
         match response {
             MetaResponse::Attached(attached) => self.start_session(cx, id, *attached),
             MetaResponse::RemoteSession(session) => self.start_remote(cx, id, *session),

@@ -6,14 +6,14 @@
 //! A client that reconnects *resumes*: its export waits like a new one, but is checked and broken like an open one.
 
 use super::requests::{PendingRequest, Requester};
-use super::{Attachment, AttachmentId, Attachments, Context, Phase};
+use super::{Attachment, AttachmentId, Attachments, Context, Phase, remote};
 use crate::event::{Effect, ExportError, ExportInfo, ResumePoint};
 use crate::outbox::Outbox;
 use proto::control::{SessionKind, VolumeRef};
 use proto::limits::EXPORT_OPEN_TIMEOUT;
 use proto::{BranchId, Epoch, ExportId, Geometry, Ticket, Time};
 use std::collections::{BTreeMap, VecDeque};
-use volume::{GuestError, GuestReply, GuestRequest, ReaderEvent};
+use volume::{GuestError, GuestOp, GuestReply, GuestRequest, ReaderEvent};
 
 /// The state of an export within its attachment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -130,10 +130,12 @@ impl Attachment {
         let had_abandoned_writes = self.requests.abandoned_writes() > 0;
         let request = self.requests.finish(ticket).expect("a ticket is completed only once");
         // The requester of a withdrawn write has disconnected, so the I/O layer needs no separate error for it.
-        let result = if matches!(result, Err(GuestError::Cancelled)) {
-            Err(GuestError::SessionClosed)
-        } else {
-            result
+        let result = match (result, request.requester, &request.op) {
+            (Err(GuestError::Cancelled), ..) => Err(GuestError::SessionClosed),
+            (Ok(reply), Requester::Peer(_, branch), GuestOp::Read { offset, .. }) => {
+                Ok(remote::encrypt_reply(&self.keys.ring, branch, *offset, reply))
+            }
+            (result, ..) => result,
         };
         cx.complete(&request, result);
         if had_abandoned_writes && self.requests.abandoned_writes() == 0 {

@@ -82,7 +82,7 @@ impl Attachments {
 
     /// Opens a volume whose session is on another node, as metad has permitted.
     pub(super) fn start_remote(&mut self, cx: &mut Context, id: AttachmentId, session: RemoteSession) {
-        let RemoteSession { volume, branch, name, geometry, node, epoch } = session;
+        let RemoteSession { volume, branch, name, geometry, node, epoch, .. } = session;
         if !self.join_remote(cx, id, node, epoch)
             && let Some(attachment) = self.all.get_mut(&id)
         {
@@ -128,7 +128,8 @@ impl Attachments {
         for attachment in self.all.values_mut() {
             if let Phase::Remote(remote) = &mut attachment.phase
                 && remote.holder() == node
-                && let Some(departure) = remote.on_reply(cx, &mut attachment.requests, frame)
+                && let Some(departure) =
+                    remote.on_reply(cx, &mut attachment.requests, &attachment.keys.ring, frame)
             {
                 attachment.leave_remote(cx, departure);
             }

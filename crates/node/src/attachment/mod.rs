@@ -33,6 +33,7 @@ mod early;
 mod exports;
 mod handover;
 mod instances;
+mod keys;
 mod migration;
 mod remote;
 mod requests;
@@ -54,6 +55,7 @@ use early::EarlyUpdates;
 use exports::Export;
 use handover::Handover;
 use instances::Instances;
+use keys::Keys;
 use proto::control::{Attached, SessionKind, VolumeRef};
 use proto::limits::{IDLE_CLOSE_DELAY, IDLE_CLOSE_DELAY_MAX};
 use proto::{BranchId, Epoch, ExportId, Map, Time};
@@ -90,6 +92,7 @@ struct Attachment {
     /// When the last open export closed.
     idle_since: Option<Time>,
     handover: Handover,
+    keys: Keys,
 }
 
 impl Attachment {
@@ -205,6 +208,7 @@ impl Attachments {
             requests: Requests::default(),
             idle_since: None,
             handover: Handover::default(),
+            keys: Keys::default(),
         };
         self.all.insert(id, attachment);
         id
@@ -290,7 +294,9 @@ impl Attachments {
             let needed = self.is_needed(id);
             let Some(attachment) = self.all.get_mut(&id) else { continue };
             match attachment.phase {
-                Phase::Session(_) if needed && !attachment.is_blocked() => {}
+                Phase::Session(_) if needed && !attachment.is_blocked() => {
+                    attachment.request_keys_for_job(cx, id)
+                }
                 Phase::Session(_) => attachment.close_if_idle(cx, self.stopping),
                 _ if !needed => self.remove(cx, id),
                 Phase::Attaching(_) => attachment.request_attach(cx, id),

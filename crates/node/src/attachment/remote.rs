@@ -13,9 +13,11 @@ use crate::event::ExportInfo;
 use proto::limits::{BLOCK, FRAME_PAYLOAD_MAX};
 use proto::message::{BlockState, Reply, ReplyFrame, Request, RequestFrame, Run, Scope};
 use proto::record::Checksum;
-use proto::{ClusterId, Epoch, Generation, NodeId, PageBuf, Payload, Refusal, Span, Ticket, Time, Version};
+use proto::{
+    BranchId, ClusterId, Epoch, Generation, NodeId, PageBuf, Payload, Refusal, Span, Ticket, Time, Version,
+};
 use std::collections::BTreeMap;
-use volume::{GuestError, GuestOp, GuestReply, ReadPiece};
+use volume::{GuestError, GuestOp, GuestReply, Keyring, ReadPiece};
 
 /// The pause after a refusal, or after finding no connection to the holder.
 const RETRY_INTERVAL: Span = Span::millis(200);
@@ -243,6 +245,7 @@ impl Remote {
         &mut self,
         cx: &mut Context,
         requests: &mut Requests,
+        keys: &Keyring,
         frame: &ReplyFrame,
     ) -> Option<Departure> {
         let purpose = self.outstanding.remove(&frame.token)?;
@@ -256,7 +259,7 @@ impl Remote {
             {
                 self.unavailable_since = None;
                 cx.outbox.needs_maintenance = true;
-                self.on_read_data(cx, requests, ticket, payload);
+                self.on_read_data(cx, requests, keys, ticket, payload);
             }
             // The holder's own guest would get the same error.
             (Purpose::Read(ticket), Reply::Refused { refusal: Refusal::BadBlock, .. }) => {
@@ -276,7 +279,14 @@ impl Remote {
     }
 
     /// Appends block-aligned data to a forwarded read, and completes the read if that was its last part.
-    fn on_read_data(&mut self, cx: &mut Context, requests: &mut Requests, ticket: Ticket, payload: &Payload) {
+    fn on_read_data(
+        &mut self,
+        cx: &mut Context,
+        requests: &mut Requests,
+        keys: &Keyring,
+        ticket: Ticket,
+        payload: &Payload,
+    ) {
         let (Some(received), Some(&GuestOp::Read { offset, len })) =
             (self.reads.get_mut(&ticket), requests.op(ticket))
         else {
@@ -286,13 +296,22 @@ impl Remote {
         let skip = position % BLOCK as u64;
         let usable = (payload.len() as u64).saturating_sub(skip).min(end - position);
         let narrow = |bytes: u64| u32::try_from(bytes).expect("a frame's payload is smaller than 4 GiB");
-        received.push(ReadPiece::Data { payload: payload.clone(), skip: narrow(skip), len: narrow(usable) });
+        let payload = keys.decrypt(self.info.branch, position, payload);
+        received.push(ReadPiece::Data { payload, skip: narrow(skip), len: narrow(usable) });
         if position + usable >= end
             && let Some((pieces, request)) = self.reads.remove(&ticket).zip(requests.finish(ticket))
         {
             cx.complete(&request, Ok(GuestReply::Read(pieces)));
         }
     }
+}
+
+/// Encrypts the result of a forwarded read at `offset` again, because the link to the other node may not be encrypted.
+pub(super) fn encrypt_reply(keys: &Keyring, branch: BranchId, offset: u64, reply: GuestReply) -> GuestReply {
+    let (GuestReply::Read(pieces), Some(_)) = (&reply, keys.key_of(branch)) else { return reply };
+    let payload = keys.encrypt(branch, offset, &concatenate(pieces));
+    let len = u32::try_from(payload.len()).expect("a frame's payload is smaller than 4 GiB");
+    GuestReply::Read(vec![ReadPiece::Data { payload, skip: 0, len }])
 }
 
 /// Builds the holder's reply to a forwarded read from the session's result.

@@ -269,7 +269,7 @@ impl Attachments {
             Some(running) => self.displace(cx, running.attachment, epoch),
             None => Displaced::default(),
         };
-        let instance = self.instances.allocate(id);
+        let (instance, keys) = (self.instances.allocate(id), attached.keys.clone());
         let mut local = LocalSession {
             attachment: id,
             instance,
@@ -298,6 +298,8 @@ impl Attachments {
         if attachment.has_continuing_exports() {
             local.session.mark_guests_continuing();
         }
+        attachment.keys.ring = attachment.keys.ring.for_branches(keys.as_ref());
+        local.session.unlock(&attachment.keys.ring);
         attachment.requests.prepend(displaced.requests);
         (attachment.phase, attachment.last_session) = (Phase::Session(local), Some((branch, epoch)));
         self.follow_rename(cx, id, name);
@@ -355,7 +357,7 @@ impl Attachments {
             return self.break_open_exports(cx, id);
         }
         let instance = self.instances.allocate(id);
-        let snapshot = LocalReader {
+        let mut snapshot = LocalReader {
             attachment: id,
             instance,
             point,
@@ -364,6 +366,7 @@ impl Attachments {
             source: cx.endpoints.open(Endpoint::Attachment(id, instance)),
             reader: SnapshotReader::new(volume, snapshot, info, cx.params.cluster, cx.params.node, cx.now),
         };
+        snapshot.reader.unlock(&attachment.keys.ring);
         for handshake in cx.links.outgoing_handshakes() {
             snapshot.send(cx.outbox, ReaderEvent::Connected { node: handshake.peer });
         }

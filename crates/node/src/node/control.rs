@@ -27,6 +27,9 @@ impl Node {
             Purpose::Attach(id, request_id) => self.with_attachments(now, |attachments, cx| {
                 attachments.on_attach_response(cx, id, request_id, token, response);
             }),
+            Purpose::Unlock(id) => {
+                self.with_attachments(now, |attachments, cx| attachments.on_keys_response(cx, id, response));
+            }
             Purpose::Session(id, instance, token) => {
                 self.outbox.defer(Task::Session(id, instance, volume::Event::Meta { token, response }));
             }

@@ -556,7 +556,7 @@ impl Chain {
                     Segment { range: part.range, tried, bad, uncompared, ..segment }
                 }
                 _ => {
-                    search.parts.push(part);
+                    search.parts.push(Part { level: Some(self.levels[segment.level].level.branch), ..part });
                     continue;
                 }
             };

@@ -9,6 +9,7 @@ use crate::index::{Arena, LookupId, RequestId};
 use crate::io::reads::{Part, to_read_pieces};
 use crate::io::requests::push_empty;
 use crate::io::split::{Piece, PieceKind, Splitter};
+use crate::keyring::Keyring;
 use crate::request::{GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 use crate::rpc::Token;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SnapshotInfo};
@@ -116,6 +117,7 @@ pub struct SnapshotReader {
     volume: String,
     snapshot: String,
     found: SnapshotInfo,
+    keys: Keyring,
     chain: Chain,
     requests: Arena<RequestId, Request>,
     lookups: Arena<LookupId, Lookup>,
@@ -131,7 +133,8 @@ pub struct SnapshotReader {
 }
 
 impl SnapshotReader {
-    /// Creates a reader on the local `node` for the snapshot that metad has found under these names.
+    /// Creates a reader on the local `node` for the snapshot that metad has found under these names. If the
+    /// snapshot is encrypted, its reads fail until [`unlock`](Self::unlock) has supplied the keys.
     pub fn new(
         volume: String,
         snapshot: String,
@@ -144,6 +147,7 @@ impl SnapshotReader {
         let mut reader = SnapshotReader {
             volume,
             snapshot,
+            keys: Keyring::new(found.keys.as_ref()),
             found,
             chain,
             requests: Arena::default(),
@@ -158,6 +162,10 @@ impl SnapshotReader {
         };
         reader.process_chain_output(now);
         reader
+    }
+    /// Takes the keys that the reader needs from `keys`.
+    pub fn unlock(&mut self, keys: &Keyring) {
+        self.keys = keys.for_branches(self.found.keys.as_ref());
     }
     /// The size and chunk size of the snapshot.
     pub fn geometry(&self) -> Geometry {
@@ -257,6 +265,9 @@ impl SnapshotReader {
         let ticket = request.ticket;
         let (kind, offset, len, response) = match request.op {
             GuestOp::Flush => return self.complete(ticket, Ok(GuestReply::Done)),
+            GuestOp::Read { .. } if self.keys.is_locked() => {
+                return self.complete(ticket, Err(GuestError::Io));
+            }
             GuestOp::Read { offset, len } => (PieceKind::Read, offset, len.into(), Response::Read(vec![])),
             GuestOp::Map { offset, len } => (PieceKind::Map, offset, len, Response::Map(vec![])),
             // Changes are known only relative to an older generation.
@@ -305,10 +316,12 @@ impl SnapshotReader {
         let Lookup { request: id, position, piece } = self.lookups.remove(lookup);
         // A query for changes also fails if only the older generation was deleted.
         self.deleted |= parts.is_none() && !matches!(piece.kind, PieceKind::Changes(_));
+        let branch = self.branch();
         let request = &mut self.requests[id];
         request.outstanding -= 1;
         match (parts, &mut request.response) {
-            (Some(parts), Response::Read(results)) if !parts.iter().any(Part::is_bad) => {
+            (Some(mut parts), Response::Read(results)) if !parts.iter().any(Part::is_bad) => {
+                self.keys.decrypt_parts(branch, self.found.geometry, piece.chunk, &mut parts);
                 results[position] = to_read_pieces(parts, &piece);
             }
             (Some(parts), Response::Map(results)) => results[position] = parts.iter().map(to_run).collect(),

@@ -21,7 +21,7 @@ use crate::rpc::Purpose;
 use proto::limits::BLOCK;
 use proto::message::{BlockState, Request, Run, View};
 use proto::record::Checksum;
-use proto::{BlockRange, ChunkIndex, Payload, Version};
+use proto::{BlockRange, BranchId, ChunkIndex, Payload, Version};
 
 /// Consecutive blocks in the same state, as returned by a read.
 #[derive(Clone, Debug)]
@@ -31,11 +31,13 @@ pub(crate) struct Part {
     /// `None` unless the blocks hold data.
     pub payload: Option<Payload>,
     pub version: Version,
+    /// The branch that stores the data, if it was read through a chain of views. It determines the key.
+    pub level: Option<BranchId>,
 }
 
 impl Part {
     pub fn without_data(range: BlockRange, state: BlockState) -> Part {
-        Part { range, state, payload: None, version: Version::ZERO }
+        Part { range, state, payload: None, version: Version::ZERO, level: None }
     }
 
     pub fn is_bad(&self) -> bool {
@@ -265,6 +267,13 @@ impl Reads {
     fn take_if_complete(&mut self, cx: &mut Context, id: FetchId) -> Option<Fetch> {
         let mut fetch = (self.fetches[id].outstanding == 0).then(|| self.fetches.remove(id))?;
         fetch.parts.sort_by_key(|part| part.range.first);
+        if cx.bugs.has(|b| b.own_key_for_parent) {
+            fetch.parts.iter_mut().for_each(|part| part.level = None);
+        }
+        // A repair copies the block as it is stored.
+        if !matches!(fetch.kind, FetchKind::Repair(..)) {
+            cx.keys.decrypt_parts(cx.branch, cx.geometry, fetch.chunk, &mut fetch.parts);
+        }
         for part in fetch.parts.iter().filter(|part| part.is_bad() && !fetch.refused) {
             cx.notice(Notice::BadOnAllReplicas { chunk: fetch.chunk, block: part.range.first });
         }
@@ -286,7 +295,7 @@ pub fn to_parts(range: BlockRange, runs: &[Run], data: Option<&Payload>) -> impl
             data.filter(|_| state == BlockState::Data).map(|all| all.slice(payload_used, count as usize));
         next_block += count;
         payload_used += payload.as_ref().map_or(0, Payload::blocks);
-        Part { range, state, payload, version }
+        Part { range, state, payload, version, level: None }
     })
 }
 

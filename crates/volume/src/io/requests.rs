@@ -95,6 +95,10 @@ impl Request {
         };
         let end = offset.checked_add(len).filter(|&end| len > 0 && end <= cx.geometry.size);
         let end = end.ok_or(GuestError::Invalid)?;
+        // Only a maintenance session can lack keys, and it has no guest.
+        if cx.keys.is_locked() && matches!(kind, PieceKind::Read | PieceKind::Write | PieceKind::Zero) {
+            return Err(GuestError::Io);
+        }
         let (fua, is_discard) = (
             fua || (op.writes() && cx.attached.settings.write_through),
             matches!(op, GuestOp::Discard { .. }),

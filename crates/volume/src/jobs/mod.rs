@@ -19,7 +19,7 @@ use crate::io::window::WriteWindow;
 use crate::lifecycle::provision::Provisioner;
 use crate::lifecycle::seal::Seal;
 use flatten::Flatten;
-use proto::control::{JobAssignment, JobStatus, JobWork};
+use proto::control::{JobAssignment, JobBlocker, JobStatus, JobWork};
 use proto::{CommitIndex, JobId, Span};
 use shrink::Shrink;
 
@@ -130,7 +130,7 @@ impl Jobs {
         {
             self.begin(order);
         }
-        let may_work = cx.phase == Phase::Serving && !self.is_cancelling();
+        let may_work = cx.phase == Phase::Serving && !self.is_cancelling() && !cx.keys.is_locked();
         match self.current.as_mut().filter(|_| may_work)? {
             (id, Job::Flatten(flatten)) => return flatten.advance(cx, *id, inputs),
             (id, Job::Shrink(shrink)) => shrink.advance(cx, *id, &inputs),
@@ -168,10 +168,12 @@ impl Jobs {
     }
 
     pub fn status(&self, cx: &Context, parents: Option<&Parents>) -> Option<JobStatus> {
-        Some(match self.current.as_ref()? {
+        let status = match self.current.as_ref()? {
             (id, Job::Flatten(flatten)) => flatten.status(cx, *id, parents),
             (id, Job::Shrink(shrink)) => shrink.status(*id),
-        })
+        };
+        let blocker = if cx.keys.is_locked() { Some(JobBlocker::KeyUnavailable) } else { status.blocker };
+        Some(JobStatus { blocker, ..status })
     }
 }
 

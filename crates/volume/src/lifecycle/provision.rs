@@ -114,6 +114,7 @@ impl Provisioner {
                 name: cx.attached.name.clone(),
                 in_trash: cx.attached.in_trash,
                 as_of: self.attached_at,
+                key: cx.keys.key_of(cx.branch),
             },
             geometry: self.geometry_to_record(cx),
             parent: cx.attached.origin,

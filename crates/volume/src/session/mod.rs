@@ -30,6 +30,7 @@ use crate::io::requests::Requests;
 use crate::io::window::WriteWindow;
 use crate::io::zeroes::ScanBudget;
 use crate::jobs::Jobs;
+use crate::keyring::Keyring;
 use crate::lifecycle::close::Closer;
 use crate::lifecycle::provision::Provisioner;
 use crate::lifecycle::seal::Seal;
@@ -124,6 +125,19 @@ impl Session {
     /// [`CloseReason::PossibleDataLoss`] instead of serving.
     pub fn mark_guests_continuing(&mut self) {
         self.recovery.mark_guests_continuing();
+    }
+
+    /// Takes the keys that the session needs from `keys`. Until it has all of them, it serves no guest's data and runs
+    /// no job.
+    pub fn unlock(&mut self, keys: &Keyring) {
+        if self.cx.keys.is_locked() {
+            self.cx.keys = keys.for_branches(self.cx.attached.keys.as_ref());
+        }
+    }
+
+    /// Returns whether a job cannot run until [`unlock`](Self::unlock) supplies keys.
+    pub fn awaits_keys(&self) -> bool {
+        self.cx.keys.is_locked() && self.jobs.has_job()
     }
 
     /// Enables seeded bugs.

@@ -113,7 +113,10 @@ impl Session {
         }
         let Some(credited) = self.credits.reserve(&mut self.cx, id, op) else { return };
         let Piece { chunk, range, .. } = op.piece;
-        let payload = if let OpKind::Write(payload) = &op.kind { Some(payload.clone()) } else { None };
+        let payload = match &op.kind {
+            OpKind::Write(payload) => Some(self.cx.keys.encrypt(self.cx.branch, op.piece.start, payload)),
+            _ => None,
+        };
         if let Some(parents) = &mut self.parents {
             parents.wrote(chunk, range);
         }

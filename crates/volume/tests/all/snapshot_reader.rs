@@ -91,6 +91,7 @@ impl World {
         }
         let changed = contents[0].keys().copied().filter(|_| rng.chance(50)).collect();
         let found = SnapshotInfo {
+            keys: None,
             volume: VolumeId(1),
             geometry: Geometry { size: 2 * CHUNK, chunk_shift: 24 },
             levels: levels.clone(),
@@ -344,7 +345,12 @@ impl World {
                 } else {
                     let geometry = self.reader.geometry();
                     let levels = self.levels[..if self.flattened { 1 } else { self.levels.len() }].to_vec();
-                    MetaResponse::Snapshot(Box::new(SnapshotInfo { volume: VolumeId(1), geometry, levels }))
+                    MetaResponse::Snapshot(Box::new(SnapshotInfo {
+                        volume: VolumeId(1),
+                        geometry,
+                        levels,
+                        keys: None,
+                    }))
                 }
             }
             other => panic!("{other:?}"),

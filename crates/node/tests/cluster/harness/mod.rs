@@ -213,7 +213,9 @@ impl Cluster {
         host.paused = false;
         let process = host.process;
         let (boot_id, seed) = ([host.boot_count; 16], u64::from(number) << 32 | process.0);
-        host.node = Some(Node::new(NodeParams { cluster: CLUSTER, node, process, boot_id, seed }, now));
+        let new_cipher = |_: &_| unreachable!("these tests have no encrypted volume");
+        host.node =
+            Some(Node::new(NodeParams { cluster: CLUSTER, node, process, boot_id, seed, new_cipher }, now));
         for handle in 0..u32::try_from(host.media.len()).unwrap() {
             self.add_drive(number, handle);
         }

@@ -55,6 +55,7 @@ impl Metad {
     pub fn new(chunks: Vec<Configuration>) -> Metad {
         let size = chunks.len() as u64 * (16 << 20);
         let attached = Attached {
+            keys: None,
             volume: VolumeId(1),
             name: "v1".into(),
             in_trash: false,
