@@ -8,6 +8,7 @@ const FILES: &[&str] = &[
     "blockd/telemetry.proto",
     "blockd/node.proto",
     "blockd/catalog.proto",
+    "blockd/keys.proto",
     "blockd/pools.proto",
     "blockd/provisioning.proto",
     "blockd/cluster.proto",

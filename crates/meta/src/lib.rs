@@ -38,10 +38,10 @@ pub mod state;
 
 pub use api::{admin, answer, command, refusal, stale, validate, view};
 pub use leader::{planner::placement, service};
-pub use state::pools;
 pub use state::{
     access, apply::policy, catalog, chunks, event, model, provisioning, recovery, rows, settings,
 };
+pub use state::{keys, pools};
 
 pub use admin::{AdminRequest, AdminResponse};
 pub use answer::{Outcome, Response};

@@ -49,6 +49,8 @@ pub struct Config {
     pub audit_file: Option<PathBuf>,
     /// Whether to write the records of the audit log to the daemon's own log.
     pub audit_to_log: bool,
+    /// The file that lists the wrapping keys of encrypted volumes. It need not exist until one is created.
+    pub key_file: PathBuf,
     /// Log filter, such as `info` or `info,openraft=debug`.
     pub log: String,
     /// Output format of the log.
@@ -73,6 +75,7 @@ impl Default for Config {
             election_ms: 600,
             audit_file: None,
             audit_to_log: false,
+            key_file: "keys.toml".into(),
             // openraft logs every failed retry as an error, so only its storage errors are enabled. metad
             // itself reports unreachable members and the error that stops Raft.
             log: "info,openraft=off,openraft::storage=error,openraft::core::sm=error".into(),
@@ -134,6 +137,7 @@ impl Config {
             web_certificate: self.web_certificate.as_ref().map(|path| base.join(path)),
             audit_file: self.audit_file.as_ref().map(|path| base.join(path)),
             web_key: self.web_key.as_ref().map(|path| base.join(path)),
+            key_file: base.join(&self.key_file),
             state_dir: base.join(&self.state_dir),
             admin_socket: base.join(&self.admin_socket),
             ..self

@@ -29,6 +29,7 @@ mod audit;
 pub mod config;
 mod driver;
 pub mod host;
+mod keys;
 mod metrics;
 mod monitoring;
 pub mod raft;

@@ -118,6 +118,7 @@ impl Metad {
             address: address.clone(),
             dashboard: own.dashboard,
             observer: observer.clone(),
+            keys: Arc::new(crate::keys::KeyFile::new(config.key_file.clone())),
             raft: raft.clone(),
             leadership: leadership.clone(),
             transport: transport.clone(),
@@ -136,8 +137,8 @@ impl Metad {
         let admin = Metad::routes(&driver, &members, &backups, nbd_addresses.clone());
         Ok(Metad {
             audit: tokio::spawn(crate::audit::run(members.clone(), config.clone())).abort_handle(),
-            running: Running { driver: driver.clone(), members, backups, admin },
-            node: NodeRpc { driver, leadership, nbd_addresses, observer },
+            running: Running { driver: driver.clone(), members: members.clone(), backups, admin },
+            node: NodeRpc { driver, leadership, nbd_addresses, observer, members },
             peers: RaftRpc::new(transport, elections.clone(), raft.clone(), snapshots),
             elections,
             follow,
@@ -190,6 +191,7 @@ impl Metad {
             let _ = drained.send(());
         };
         let voters = tokio::spawn(crate::voters::run(self.running.members.clone(), self.node.driver.clone()));
+        let key_checks = tokio::spawn(crate::keys::run(self.running.members.clone()));
         let server = serve_port(listener, self.running, self.node, self.peers, stop);
         let drain_timeout = async move {
             // Watch streams never end by themselves, so a graceful shutdown needs a deadline.
@@ -204,6 +206,7 @@ impl Metad {
             e = fatal(&self.raft) => Err(e),
         };
         voters.abort();
+        key_checks.abort();
         self.renewal.abort();
         self.audit.abort();
         self.raft.shutdown().await.context("cannot shut down Raft")?;

@@ -5,7 +5,6 @@ use api::v1;
 use meta::AdminRequest;
 use meta::view::{DaemonView, VersionsView};
 use proto::compat::{Build, SUPPORTED};
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// The interval between surveys while the level could rise.
@@ -23,12 +22,7 @@ pub fn build_of(info: &v1::MetadInfo) -> Build {
 
 /// Contacts all metads, and returns the request that reports their programs to the leader's service.
 pub async fn survey(members: &Members) -> AdminRequest {
-    let roster = members.driver.roster();
-    // A standby counts too, because it can become a voter at any time.
-    let mut addresses: BTreeMap<_, _> =
-        roster.access.metads().iter().map(|(id, metad)| (*id, metad.address.clone())).collect();
-    addresses.extend(members.show().members.into_iter().map(|member| (member.id, member.address)));
-    let responses = members.contact(addresses).await;
+    let responses = members.contact_all().await;
     AdminRequest::Versions {
         metads: responses.iter().map(|(id, info)| (*id, info.as_ref().map(build_of))).collect(),
     }

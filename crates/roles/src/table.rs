@@ -63,6 +63,7 @@ const TABLE: &[(Callers, &[&str])] = &[
     // These responses mix all projects, often in free text.
     (CLUSTER_VIEWERS, &[
         "ListEvents", "Sample", "ListMetads", "ListVersions", "CheckStop", "ListDrives", "ShowDrive", "ListOrphans",
+        "ListKeys",
     ]),
 
     // Changing volumes and snapshots. With `SetVolume`, a provisioner can change only the I/O limits.
@@ -93,6 +94,7 @@ const TABLE: &[(Callers, &[&str])] = &[
         "AddNode", "DrainNode", "RemoveNode", "ReadmitNode", "RevokeNode", "SetMaintenance",
         "AddDrive", "DrainDrive", "RemoveDrive", "Balance", CANCEL_CLUSTER_JOB,
         "Backup", "AdoptVolume", "DiscardFound", "LoseDrive",
+        "RotateKeys", "ExportKeys", "ImportKeys", "EraseKey",
         "Token", "CancelTokens", "RotateCa", "CreateUser", "ListUsers", "DeleteUser", "GrantVolume", "RevokeVolume",
         "CreateApiToken", "ListApiTokens", "RevokeApiToken", "CheckApiToken",
     ]),

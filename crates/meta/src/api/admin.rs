@@ -195,6 +195,9 @@ pub enum AdminRequest {
     /// Reads or changes projects, classes, or the properties and labels of a volume.
     Catalog(CatalogRequest),
 
+    /// Changes the stored data keys.
+    Keys(crate::keys::KeyOp),
+
     // Clones.
     /// Clones a snapshot of `source`, or its current contents if `snapshot` is `None`.
     VolumeClone {

@@ -447,6 +447,9 @@ pub enum Op {
     /// does so only if `op` has logged an event.
     Audited { entry: Box<audit::Entry>, is_routine: bool, op: Box<Op> },
 
+    /// Changes the stored data keys.
+    Keys(crate::keys::KeyOp),
+
     // New operations go above this one, which must stay last.
     /// The operation that only the test version knows.
     #[cfg(any(test, feature = "next-version"))]
@@ -460,7 +463,10 @@ impl Op {
             #[cfg(any(test, feature = "next-version"))]
             Op::NextVersion => FeatureLevel::NEXT_VERSION,
             Op::Provision { .. } | Op::Pools(_) => FeatureLevel::PROVISIONING,
-            Op::Catalog(_) => FeatureLevel::PROVISIONING,
+            Op::Catalog(_) | Op::Keys(_) => FeatureLevel::PROVISIONING,
+            Op::Inventory { branches, .. } if branches.iter().any(|branch| branch.label.key.is_some()) => {
+                FeatureLevel::PROVISIONING
+            }
             Op::AuditAppend(_) => FeatureLevel::PROVISIONING,
             Op::Audited { op, .. } => op.level().max(FeatureLevel::PROVISIONING),
             Op::Access(

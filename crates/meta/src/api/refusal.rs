@@ -230,6 +230,8 @@ pub enum AdminRefusal {
     Catalog(crate::catalog::CatalogRefusal),
     /// A change of a pool or a placement was refused.
     Pools(crate::pools::PoolRefusal),
+    /// A request broke a rule of encryption.
+    Keys(crate::keys::KeyRefusal),
 }
 
 impl AdminRefusal {
@@ -243,6 +245,7 @@ impl AdminRefusal {
             AdminRefusal::Provisioning(refusal) => refusal.codes().0,
             AdminRefusal::Catalog(refusal) => refusal.codes().0,
             AdminRefusal::Pools(refusal) => refusal.codes().0,
+            AdminRefusal::Keys(refusal) => refusal.codes().0,
             AdminRefusal::UnknownSetting { .. } => 1004,
             AdminRefusal::BadSetting { .. } | AdminRefusal::BadSwitch { .. } => 1005,
             AdminRefusal::WarnAboveFull { .. } => 1076,
@@ -381,6 +384,7 @@ impl AdminRefusal {
             AdminRefusal::Provisioning(refusal) => refusal.codes().1,
             AdminRefusal::Catalog(refusal) => refusal.codes().1,
             AdminRefusal::Pools(refusal) => refusal.codes().1,
+            AdminRefusal::Keys(refusal) => refusal.codes().1,
             AdminRefusal::OutcomeUnknown => exit::UNKNOWN_OUTCOME,
         }
     }

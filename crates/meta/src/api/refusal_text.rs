@@ -19,6 +19,7 @@ impl AdminRefusal {
             AdminRefusal::Provisioning(refusal) => refusal.text().0,
             AdminRefusal::Catalog(refusal) => refusal.text().0,
             AdminRefusal::Pools(refusal) => refusal.message(),
+            AdminRefusal::Keys(refusal) => refusal.text()[0].clone(),
             AdminRefusal::UnknownSetting { key, .. } => format!("Unknown setting \"{key}\""),
             AdminRefusal::BadSetting { key, value, .. } | AdminRefusal::BadSwitch { key, value } => {
                 format!("Invalid value \"{value}\" for {key}")
@@ -184,6 +185,7 @@ impl AdminRefusal {
             AdminRefusal::Provisioning(refusal) => refusal.text().1.into(),
             AdminRefusal::Catalog(refusal) => refusal.text().1,
             AdminRefusal::Pools(refusal) => refusal.advice().0,
+            AdminRefusal::Keys(refusal) => refusal.text()[1].clone(),
             AdminRefusal::UnknownSetting { known, .. } => format!("valid settings are {}", known.join(", ")),
             AdminRefusal::BadSetting { low, high, .. } => {
                 format!("the value must be between {low} and {high}")
@@ -363,6 +365,7 @@ impl AdminRefusal {
             AdminRefusal::Provisioning(refusal) => refusal.text().2,
             AdminRefusal::Catalog(refusal) => refusal.text().2,
             AdminRefusal::Pools(refusal) => refusal.advice().1,
+            AdminRefusal::Keys(refusal) => refusal.text()[2].clone(),
             AdminRefusal::UnknownSetting { .. } => "blockctl cluster config get".into(),
             AdminRefusal::BadSetting { key, low, .. } => {
                 // Remove spaces, so that the value is a single shell word.

@@ -335,6 +335,10 @@ pub struct VolumeView {
     pub inherited_copies: Option<u8>,
     /// Where the replicas belong.
     pub placement: crate::pools::PlacementView,
+    /// Its data key, if it is encrypted.
+    pub key: Option<proto::keys::DataKeyId>,
+    /// Whether it is encrypted, and still reads blocks from an unencrypted parent.
+    pub inherits_plaintext: bool,
     /// Whether all replica records exist.
     pub phase: Phase,
     /// When the volume was created.
@@ -632,6 +636,8 @@ pub struct VolumeListEntry {
     pub published_to: Vec<String>,
     /// The name under which the volume was deleted, if it remains only for its snapshots.
     pub retired_name: Option<String>,
+    /// Whether it is encrypted.
+    pub encrypted: bool,
     /// The name of its class.
     pub class: Option<String>,
     /// Its labels.

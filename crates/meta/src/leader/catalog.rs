@@ -43,14 +43,14 @@ pub(crate) fn creation(
     plan: Plan,
     resolved: Resolved,
 ) -> Op {
-    let Resolved { class, ref placement, ref policy, expires_after_ms, ref entry } = resolved;
+    let Resolved { class, ref placement, ref policy, expires_after_ms, ref entry, ref key } = resolved;
     let implied = match contents {
         Contents::Empty { .. } => Placement::default(),
         Contents::Clone { branch, .. } => state.branch_placement(branch),
     };
     let is_plain = project_of(&name).is_none()
         && (*placement == implied && *entry == Entry::default())
-        && (policy.is_none() && expires_after_ms.is_none());
+        && (policy.is_none() && expires_after_ms.is_none() && key.is_none());
     match contents {
         _ if !is_plain => {
             Op::Catalog(CatalogOp::Create { name, size, contents, plan, resolved: Box::new(resolved) })

@@ -23,8 +23,9 @@ use crate::state::model::{Class, Phase};
 use crate::state::pools::Placement;
 use crate::state::settings::Setting;
 use proto::control::{
-    MetaRefusal, MetaRequest, MetaResponse, StoredReplica, VolumeRef, VolumeSummary, WatchUpdate,
+    MetaRefusal, MetaRequest, MetaResponse, SessionKind, StoredReplica, VolumeRef, VolumeSummary, WatchUpdate,
 };
+use proto::keys::DataKeyId;
 use proto::limits::CHUNK_SHIFT_DEFAULT;
 use proto::{BranchId, DriveId, Generation, Geometry, NodeId, VolumeId};
 
@@ -40,6 +41,12 @@ impl Service {
             _ if !self.leader => Some(MetaResponse::Unavailable),
             MetaRequest::Attach { volume, .. } if is_frozen(state, volume) => {
                 Some(MetaResponse::Refused(MetaRefusal::Frozen))
+            }
+            MetaRequest::Attach { volume, kind: SessionKind::Guest, keys, .. } => {
+                let needed = state.resolve(volume).and_then(|branch| state.keys_to_read(branch));
+                let is_held = |key: &DataKeyId| keys.iter().flatten().any(|held| held == key);
+                let needed = needed.filter(|needed| !needed.values().all(is_held));
+                needed.map(|keys| MetaResponse::Refused(MetaRefusal::KeysNeeded { keys }))
             }
             // After a restore, respond as if there were no leader, so that a running session keeps serving.
             r if session_branch(r).is_some_and(|b| state.is_withheld(b)) => Some(MetaResponse::Unavailable),
@@ -87,7 +94,9 @@ impl Service {
                 let response = self.heartbeat(state, from, request);
                 self.respond_to_node(token, response);
             }
-            MetaRequest::Attach { request, volume, node, process, kind, force, resume_epoch: after } => {
+            MetaRequest::Attach {
+                request, volume, node, process, kind, force, resume_epoch: after, ..
+            } => {
                 let branch = state.resolve(&volume);
                 let holder_unreachable = self.is_holder_unreachable(state, branch);
                 let guest_seen = branch.and_then(|branch| self.guest_last_seen(state, branch));
@@ -165,6 +174,8 @@ impl Service {
                 self.respond_to_node(token, MetaResponse::Ok);
             }
             MetaRequest::Measured { node, measured } => self.measured(token, (from, node), &measured),
+            // Only the I/O layer can unwrap keys, and it does not pass this request on.
+            MetaRequest::Unlock { .. } => self.respond_to_node(token, MetaResponse::Unavailable),
             MetaRequest::Volumes { name } => {
                 self.respond_to_node(token, MetaResponse::Volumes(summaries(state, name.as_deref())));
             }
@@ -333,6 +344,7 @@ impl Service {
             AdminRequest::VolumeFlatten { name } => command(flatten(state, &name)?),
             AdminRequest::JobCancel { job } => command(Op::JobCancel { job }),
             AdminRequest::Pools(request) => self.pool_request(state, request),
+            AdminRequest::Keys(op) => command(Op::Keys(op)),
             AdminRequest::Balance => command(Op::Balance),
             AdminRequest::VolumeMigrate { .. } => command(migrate(state, request)?),
             AdminRequest::VolumeReconnect { name } => {

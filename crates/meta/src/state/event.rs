@@ -117,6 +117,7 @@ pub enum EventKind {
     Provisioning(crate::provisioning::ProvisioningEvent),
     Catalog(crate::catalog::CatalogEvent),
     Pools(crate::pools::PoolEvent),
+    Keys(crate::keys::KeyEvent),
     // New events go above this one, which must stay last.
     #[cfg(any(test, feature = "next-version"))]
     NextVersion,
@@ -131,6 +132,7 @@ impl EventKind {
             EventKind::Provisioning(event) => event.name(),
             EventKind::Catalog(event) => event.name(),
             EventKind::Pools(event) => event.name(),
+            EventKind::Keys(event) => event.name(),
             EventKind::ClusterCreated { .. } => "ClusterCreated",
             EventKind::SettingChanged { .. } => "SettingChanged",
             EventKind::ClockJumped { .. } => "ClockJumped",
@@ -241,6 +243,7 @@ impl fmt::Display for EventKind {
             EventKind::Provisioning(event) => event.fmt(f),
             EventKind::Catalog(event) => event.fmt(f),
             EventKind::Pools(event) => event.fmt(f),
+            EventKind::Keys(event) => event.fmt(f),
             EventKind::ClusterCreated { name } => write!(f, "Created cluster {name}"),
             EventKind::SettingChanged { key, value } => write!(f, "Set {key} to {value}"),
             EventKind::ClockJumped { from_ms, to_ms } => write!(

@@ -23,6 +23,7 @@ pub(crate) mod clock;
 mod dedup;
 pub mod event;
 mod index;
+pub mod keys;
 pub mod model;
 mod persist;
 pub mod pools;
@@ -97,6 +98,7 @@ pub struct MetaState {
     catalog: catalog::Catalog,
     usages: BTreeMap<VolumeId, provisioning::Usage>,
     pools: pools::Pools,
+    keys: keys::Keys,
     pub(crate) index: Index,
     /// The rows changed by the command being applied.
     dirty: BTreeSet<Key>,
@@ -135,6 +137,7 @@ impl PartialEq for MetaState {
             && self.catalog == other.catalog
             && self.usages == other.usages
             && self.pools == other.pools
+            && self.keys == other.keys
             && self.index == other.index
     }
 }

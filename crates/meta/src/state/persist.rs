@@ -32,6 +32,8 @@ impl MetaState {
             Key::Pools => self.has_pools().then(|| encode(&self.pools.names)),
             Key::DrivePool(d) => self.pools.drives.get(&d).map(encode),
             Key::Placement(v) => self.pools.volumes.get(&v).map(encode),
+            Key::DataKey(key) => self.keys.wrapped.get(&key).map(encode),
+            Key::BranchKey(b) => self.keys.branches().get(&b).map(encode),
             Key::Branch(b) => self.branches.get(&b).map(encode),
             Key::Chunks(b, page) => self.chunks.get(&b)?.row(page),
             Key::Staleness(b, page) => self.staleness.get(&(b, page)).map(encode),
@@ -97,6 +99,8 @@ impl MetaState {
             .chain(self.pools.volumes.keys().map(|v| Key::Placement(*v)))
             .chain((self.audit.head.length > 0).then_some(Key::AuditHead))
             .chain(self.audit.records.keys().map(|n| Key::AuditRecord(*n)))
+            .chain(self.keys.wrapped.keys().map(|key| Key::DataKey(*key)))
+            .chain(self.keys.branches().keys().map(|b| Key::BranchKey(*b)))
             .map(|k| Row {
                 table: k.table(),
                 key: k.bytes(),
@@ -145,6 +149,9 @@ impl MetaState {
         if state.catalog.entries.keys().any(|volume| state.any_volume(*volume).is_none()) {
             return Err(LoadError::Inconsistent("an unknown volume has properties or labels"));
         }
+        if state.keys.branches().keys().any(|branch| !state.branches.contains_key(branch)) {
+            return Err(LoadError::Inconsistent("an unknown branch has a data key"));
+        }
         state.changelog = ChangeLog::starting_at(state.header.applied);
         Ok(state)
     }
@@ -165,6 +172,8 @@ impl MetaState {
             Key::Pools => self.pools.names = decode(value)?,
             Key::DrivePool(d) => drop(self.pools.drives.insert(d, decode(value)?)),
             Key::Placement(v) => drop(self.pools.volumes.insert(v, decode(value)?)),
+            Key::DataKey(key) => drop(self.keys.wrapped.insert(key, decode(value)?)),
+            Key::BranchKey(b) => self.keys.bind(b, decode(value)?),
             Key::Chunks(..) => return None,
             Key::Staleness(b, page) => drop(self.staleness.insert((b, page), decode(value)?)),
             Key::Garbage(d, b, page) => drop(self.garbage.insert((d, b, page), decode(value)?)),
@@ -335,6 +344,9 @@ impl MetaState {
         }
         for (id, row) in &self.branches {
             assert!(row.unsealed <= row.generation, "{id}: unsealed generation is above the head");
+            let inherits_ciphertext =
+                row.parent_link().is_some_and(|link| self.key_of(link.branch).is_some());
+            assert!(!inherits_ciphertext || self.key_of(*id).is_some(), "{id}: only its parent is encrypted");
             let needed = self.is_named(*id) || !self.retained(*id).is_empty() || self.is_frozen(*id);
             assert!(needed, "{id}: no volume, snapshot or fork references the branch");
             assert!(

@@ -6,6 +6,7 @@
 use crate::state::chunks::PAGE_CHUNKS;
 use crate::state::model::PolicyId;
 use proto::compat::{FeatureLevel, SUPPORTED};
+use proto::keys::DataKeyId;
 use proto::{BranchId, ChunkIndex, DriveId, Generation, JobId, NodeId, RequestId, VolumeId};
 use std::sync::Arc;
 
@@ -77,10 +78,14 @@ pub enum Table {
     AuditHead = 51,
     /// The records of the audit log, by number.
     AuditRecords = 52,
+    /// Wrapped data keys by ID.
+    DataKeys = 55,
+    /// The ID of the data key of each encrypted branch.
+    BranchKeys = 56,
 }
 impl Table {
     /// Every table.
-    pub const ALL: [Table; 32] = [
+    pub const ALL: [Table; 34] = [
         Table::Header,
         Table::Settings,
         Table::Nodes,
@@ -113,6 +118,8 @@ impl Table {
         Table::Placements,
         Table::AuditHead,
         Table::AuditRecords,
+        Table::DataKeys,
+        Table::BranchKeys,
     ];
     /// Returns the table with the given on-disk number.
     pub fn from_number(n: u8) -> Option<Table> {
@@ -195,6 +202,8 @@ pub(crate) enum Key {
     AuditRecord(u64),
     Definitions,
     CatalogEntry(VolumeId),
+    DataKey(DataKeyId),
+    BranchKey(BranchId),
 }
 
 impl Key {
@@ -224,6 +233,8 @@ impl Key {
             Key::AuditRecord(_) => Table::AuditRecords,
             Key::Definitions => Table::Definitions,
             Key::CatalogEntry(_) => Table::CatalogEntries,
+            Key::DataKey(_) => Table::DataKeys,
+            Key::BranchKey(_) => Table::BranchKeys,
             Key::Pools => Table::Pools,
             Key::DrivePool(_) => Table::DrivePools,
             Key::Placement(_) => Table::Placements,
@@ -245,7 +256,8 @@ impl Key {
             Key::Volume(v) | Key::Trash(v) | Key::Placement(v) | Key::Quota(v) | Key::Usage(v) => {
                 v.0.to_be_bytes().to_vec()
             }
-            Key::Branch(b) | Key::Frozen(b) => b.0.to_be_bytes().to_vec(),
+            Key::DataKey(key) => key.0.to_be_bytes().to_vec(),
+            Key::Branch(b) | Key::Frozen(b) | Key::BranchKey(b) => b.0.to_be_bytes().to_vec(),
             Key::Found(b, d) => [b.0.to_be_bytes(), d.0.to_be_bytes()].concat(),
             Key::Chunks(b, page) | Key::Staleness(b, page) => {
                 [&b.0.to_be_bytes()[..], &page.to_be_bytes()].concat()
@@ -301,6 +313,8 @@ impl Key {
             Table::AuditRecords => Key::AuditRecord(be64(key)?),
             Table::Definitions => Key::Definitions,
             Table::CatalogEntries => Key::CatalogEntry(VolumeId(be64(key)?)),
+            Table::DataKeys => Key::DataKey(DataKeyId(be64(key)?)),
+            Table::BranchKeys => Key::BranchKey(BranchId(be64(key)?)),
             Table::Pools => Key::Pools,
             Table::DrivePools => Key::DrivePool(DriveId(be64(key)?)),
             Table::Placements => Key::Placement(VolumeId(be64(key)?)),

@@ -50,6 +50,7 @@ fn released_rows_are_unchanged() {
         check_row::<meta::pools::VolumeRow>("row-placement");
         check_row::<meta::catalog::Definitions>("row-definitions");
         check_row::<meta::catalog::Entry>("row-catalog-entry");
+        check_row::<proto::keys::WrappedKey>("row-data-key");
     }
 }
 

@@ -116,8 +116,10 @@ impl Origin {
         };
         let (result, detail) = match Status::from_header_map(response.headers()) {
             Some(status) if is_denial(&status) => (audit::DENIED.into(), status.message().into()),
-            // A backup changes nothing, but contains the key of the certificate authority.
-            None if self.caller.entry.action == "Backup" => (audit::OK.into(), String::new()),
+            // These calls change nothing, but return keys.
+            None if matches!(&*self.caller.entry.action, "Backup" | "ExportKeys") => {
+                (audit::OK.into(), String::new())
+            }
             _ => return response,
         };
         if let Some(recorder) = recorder {

@@ -20,6 +20,7 @@ pub fn config(config: Option<&v1::VolumeConfig>) -> Result<Config, Status> {
         properties: edits(Owner::Volume, &config.properties)?,
         labels: config.labels.clone().into_iter().collect(),
         remove_labels: config.remove_labels.iter().cloned().collect(),
+        key: None,
     })
 }
 

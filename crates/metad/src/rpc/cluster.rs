@@ -6,7 +6,6 @@
 use super::backup::{Backups, PartStream};
 use super::catalog;
 use super::convert::{self, request_id};
-use super::dry_run;
 use super::leadership::Leadership;
 use super::members::Members;
 use super::node::shutting_down;
@@ -99,29 +98,6 @@ impl ClusterRpc {
             guests: Vec::new(),
             in_maintenance: in_maintenance.map(|node| (node.name, node.address)).collect(),
         }))
-    }
-
-    /// Confirms leadership, which makes the request linearizable, and executes it. `id` is the request id and
-    /// may be empty. A dry run ends here, with a status, if the request would change something.
-    pub(super) async fn execute(&self, id: &[u8], request: AdminRequest) -> Result<AdminResponse, Status> {
-        let id = request_id(id)?;
-        self.leadership.confirm().await?;
-        match self
-            .driver
-            .handle_admin_request(dry_run::current(), id, request)
-            .await
-            .map_err(shutting_down)?
-        {
-            Some(Ok(AdminResponse::DryRunPassed)) => Err(api::dry_run::passed()),
-            Some(response) => response.map_err(|refusal| refused(&refusal)),
-            None => Err(self.leadership.check().err().unwrap_or_else(|| api::error::not_leader(None))),
-        }
-    }
-
-    /// Executes a request whose response has no content.
-    pub(crate) async fn perform(&self, id: &[u8], request: AdminRequest) -> RpcResult<Done> {
-        self.execute(id, request).await?;
-        Ok(Response::new(Done {}))
     }
 
     async fn settings(&self) -> RpcResult<v1::Settings> {
@@ -314,6 +290,26 @@ impl ClusterService for ClusterRpc {
             }
             other => Err(unexpected(&other)),
         }
+    }
+
+    async fn list_keys(&self, _: Request<v1::ListKeysRequest>) -> RpcResult<v1::Keys> {
+        self.keys().await
+    }
+
+    async fn rotate_keys(&self, request: Request<v1::RotateKeysRequest>) -> RpcResult<v1::KeysRotated> {
+        self.rotate(request.into_inner()).await
+    }
+
+    async fn export_keys(&self, _: Request<v1::ExportKeysRequest>) -> RpcResult<v1::KeyExport> {
+        self.export().await
+    }
+
+    async fn import_keys(&self, request: Request<v1::KeyExport>) -> RpcResult<v1::KeysImported> {
+        self.import(request.into_inner()).await
+    }
+
+    async fn erase_key(&self, request: Request<v1::EraseKeyRequest>) -> RpcResult<Done> {
+        self.erase(request.into_inner()).await
     }
 
     async fn list_audit(&self, request: Request<v1::ListAuditRequest>) -> RpcResult<v1::AuditLog> {

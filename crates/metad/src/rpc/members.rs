@@ -42,6 +42,7 @@ pub struct Members {
     /// The URL of this metad's dashboard. Empty if there is none.
     pub dashboard: String,
     pub observer: Arc<Observer>,
+    pub keys: Arc<crate::keys::KeyFile>,
     pub raft: Raft,
     pub driver: Driver,
     pub leadership: Leadership,
@@ -164,6 +165,7 @@ impl Members {
             certificate_expires_ms: self.transport.tls.credential().certificate().expires_ms(),
             log: String::new(),
             authorities_pem: String::new(),
+            keys: None,
         }
     }
 
@@ -171,7 +173,8 @@ impl Members {
     pub fn describe(&self, with_log: bool) -> MetadInfo {
         let with_log = with_log && crate::access::gate::principal().may(roles::table::READ_LOG);
         let log = with_log.then(daemon::logging::recent).unwrap_or_default();
-        MetadInfo { log, authorities_pem: self.authorities_pem(), ..self.show() }
+        let keys = crate::access::gate::principal().may("ListKeys").then(|| self.keys.describe());
+        MetadInfo { log, keys, authorities_pem: self.authorities_pem(), ..self.show() }
     }
 
     pub fn authorities_pem(&self) -> String {
@@ -205,6 +208,7 @@ impl Members {
                 space.and_then(|space| meta::view::HealthCheck::of_state_dir(&format!("metad {id}"), space));
             checks.extend(check.map(convert::check));
         }
+        checks.extend(self.keys.health());
         (checks, survives)
     }
 
@@ -229,6 +233,15 @@ impl Members {
             }
         }
         quorum::needed(|peer| is_on(peer, &stop.name, &stop.address), voter_sets(&metrics), &peers)
+    }
+
+    /// Like [`Members::contact`] for all metads, including the standbys, which can become voters at any time.
+    pub async fn contact_all(&self) -> BTreeMap<MetadId, Option<MetadInfo>> {
+        let roster = self.driver.roster();
+        let mut addresses: BTreeMap<_, _> =
+            roster.access.metads().iter().map(|(id, metad)| (*id, metad.address.clone())).collect();
+        addresses.extend(self.show().members.into_iter().map(|member| (member.id, member.address)));
+        self.contact(addresses).await
     }
 
     /// Asks the metads at these addresses about themselves. The result is `None` for one that does not respond.

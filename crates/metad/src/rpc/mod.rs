@@ -8,6 +8,7 @@ mod catalog;
 pub mod cluster;
 pub mod convert;
 pub mod dry_run;
+mod execute;
 pub mod leadership;
 pub mod local;
 pub mod members;

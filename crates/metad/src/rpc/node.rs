@@ -27,6 +27,7 @@ pub struct NodeRpc {
     pub leadership: Leadership,
     pub nbd_addresses: NbdAddresses,
     pub observer: Arc<Observer>,
+    pub members: super::members::Members,
 }
 
 pub fn shutting_down(_: ShuttingDown) -> Status {
@@ -68,6 +69,7 @@ fn claim(request: &MetaRequest) -> Claim {
         | MetaRequest::ReserveSpace { .. }
         | MetaRequest::Snapshot { .. }
         | MetaRequest::Corruption { .. }
+        | MetaRequest::Unlock { .. }
         | MetaRequest::Volumes { .. } => Claim::Nothing,
     }
 }
@@ -80,6 +82,7 @@ fn is_read(request: &MetaRequest) -> bool {
             | MetaRequest::Views { .. }
             | MetaRequest::Snapshot { .. }
             | MetaRequest::Volumes { .. }
+            | MetaRequest::Unlock { .. }
     )
 }
 
@@ -222,7 +225,10 @@ impl NodeService for NodeRpc {
             metad = self.leadership.member_addresses();
             self.driver.report_clock(node, call.wall_ms);
         }
-        let result = self.driver.handle_node_request(from, request).await.map_err(shutting_down)?;
+        let result = match request {
+            MetaRequest::Unlock { keys } => crate::keys::unlock(&self.members, keys).await?,
+            request => self.driver.handle_node_request(from, request).await.map_err(shutting_down)?,
+        };
         if result == MetaResponse::Unavailable {
             self.leadership.check()?;
         }

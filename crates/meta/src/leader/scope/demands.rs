@@ -2,6 +2,7 @@
 
 use crate::api::admin::{AdminRequest, ShrinkOptions};
 use crate::state::MetaState;
+use crate::state::catalog::encryption::is_required;
 use crate::state::catalog::{CatalogRequest, Edits, Owner, Property, WriteMode};
 use crate::state::model::{Job, JobKind};
 use crate::state::pools::PoolRequest;
@@ -162,7 +163,9 @@ fn changes_limits(state: &MetaState, request: &AdminRequest) -> bool {
         }
         // The other modes remove the limits that they do not mention.
         AdminRequest::Catalog(CatalogRequest::Define { name, mode, edits, .. }) => {
-            *mode != WriteMode::Update || lifts(edits, default_class(name))
+            let is_required = state.project(name).is_some_and(|project| is_required(&project.properties));
+            let lifts_requirement = is_required && edits.contains_key(&Property::Encryption);
+            *mode != WriteMode::Update || lifts_requirement || lifts(edits, default_class(name))
         }
         _ => false,
     }
@@ -172,6 +175,12 @@ fn changes_limits(state: &MetaState, request: &AdminRequest) -> bool {
 fn is_looser(state: &MetaState, new: Option<&str>, old: Option<&str>) -> bool {
     let limit = |class: Option<&str>, property| state.class_named(class?)?.get(&property)?.number();
     let is_throttled = limit(old, Property::Iops).or(limit(old, Property::Throughput)).is_some();
+    let requires = |class: Option<&str>| {
+        class.and_then(|name| state.class_named(name)).is_some_and(|all| is_required(&all))
+    };
+    if requires(old) && !requires(new) {
+        return true;
+    }
     Property::ALL.into_iter().filter(|property| property.is_limit()).any(|property| {
         let (new, old) = (limit(new, property), limit(old, property));
         match property {

@@ -5,6 +5,7 @@ use crate::access::web::WebOp;
 use crate::access::{AccessOp, Applicant};
 use crate::api::admin::{AdminRequest, SnapshotName};
 use crate::state::catalog::{CatalogRequest, Config, property};
+use crate::state::keys::KeyOp;
 use crate::state::pools::{PoolOp, PoolRequest};
 use crate::state::provisioning::Action;
 
@@ -61,6 +62,7 @@ impl AdminRequest {
             | AdminRequest::DriveLost { drive }
             | AdminRequest::Pools(PoolRequest::Change(PoolOp::SetMedia { drive, .. })) => drive.to_string(),
             AdminRequest::Pools(PoolRequest::Change(PoolOp::Register(new))) => new.drive.to_string(),
+            AdminRequest::Keys(KeyOp::Erase(key)) => key.to_string(),
             AdminRequest::Adopt { branch, .. } | AdminRequest::Discard { branch } => branch.to_string(),
             _ => words(objects(self).into_iter().flatten().map(|object| match object {
                 Object::Volume(name)
@@ -108,7 +110,9 @@ impl AdminRequest {
             // The ticket lets its holder take the volume over.
             AdminRequest::Provision { action: Action::Claim { host, .. }, .. } => format!("host={host}"),
             AdminRequest::Provision { action, .. } => format!("{action:?}"),
-            AdminRequest::VolumeRename { .. }
+            AdminRequest::Keys(KeyOp::Rewrap(keys) | KeyOp::Import(keys)) => format!("keys={}", keys.len()),
+            AdminRequest::Keys(KeyOp::Erase(_))
+            | AdminRequest::VolumeRename { .. }
             | AdminRequest::VolumeRestore { .. }
             | AdminRequest::VolumePurge { .. }
             | AdminRequest::SnapshotDelete { .. }

@@ -48,6 +48,7 @@ impl Service {
         let totals = self.totals(state, &conditions);
         let mut checks = Vec::new();
         frozen_checks(state, &mut checks);
+        checks.extend(state.missing_keys_check());
         self.stall_checks(state, &mut checks);
         self.volume_checks(&totals, &mut checks);
         checks.extend(unreplicated_check(state));

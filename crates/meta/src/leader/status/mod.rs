@@ -246,6 +246,8 @@ impl Service {
             min_in_force: row.min_in_force,
             inherited_copies: state.inherited_copies(volume.branch),
             placement: state.placement_view(id),
+            key: state.key_of_volume(id),
+            inherits_plaintext: state.inherits_plaintext(id),
             phase: row.phase,
             created_ms: volume.created_ms,
             state: volume_state(state, volume.branch, &survey).to_owned(),
@@ -459,6 +461,7 @@ fn volume_line(state: &MetaState, id: VolumeId) -> VolumeListEntry {
         state: volume_state(state, volume.branch, &survey).to_owned(),
         unhealthy_chunks: survey.degraded,
         attached: row.guest().map(|s| s.node),
+        encrypted: state.key_of(volume.branch).is_some(),
         class: state.class_of(id).map(String::from),
         labels: state.catalog_entry(id).map(|entry| entry.labels.clone()).unwrap_or_default(),
         published_to: state.publication(id).into_iter().flat_map(|publication| publication.hosts).collect(),
@@ -521,6 +524,7 @@ fn describe_problem(state: &MetaState, branch: BranchId, t: JobBlocker) -> Strin
                  and must be overwritten before the job can end"
             )
         }
+        JobBlocker::KeyUnavailable => "waiting for the volume's key; see blockctl key status".to_owned(),
         JobBlocker::ParentUnavailable => "no replica of the parent is reachable".to_owned(),
         JobBlocker::Snapshot { generation } => {
             if state.snapshots().contains_key(&(branch, generation)) {

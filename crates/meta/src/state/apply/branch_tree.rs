@@ -84,6 +84,7 @@ impl MetaState {
             self.mark_dirty(Key::Frozen(branch));
         }
         self.branches.remove(&branch);
+        self.release_key(branch);
         self.index.unhealthy.remove(&branch);
         self.index.unclosed.remove(&branch);
         self.index.branches.remove(&(volume, branch));

@@ -199,7 +199,9 @@ impl MetaState {
         self.check_plan(plan, geometry.chunks(), class.copies)?;
         self.check_plan_in(plan, &self.placement(volume))?;
         let level = Level { branch: point.0, generation: point.1, size };
-        let new = self.add_branch(at, volume, geometry, class, Some(level), plan);
+        let (key, new) =
+            (self.key_of_volume(volume), self.add_branch(at, volume, geometry, class, Some(level), plan));
+        self.bind_key(new, key);
         self.volumes.get_mut(&volume).expect("checked above").branch = new;
         self.mark_dirty(Key::Volume(volume));
         self.end_job(at, old, JobState::Aborted);

@@ -94,13 +94,15 @@ impl MetaState {
             return Some(MetaResponse::Refused(MetaRefusal::NotReady));
         }
         row.migration = None;
+        let (volume, geometry, epoch) = (row.volume, row.geometry, row.epoch);
         let elsewhere = RemoteSession {
-            volume: row.volume,
+            volume,
             branch,
             name,
-            geometry: row.geometry,
+            geometry,
             node: holder,
-            epoch: row.epoch,
+            epoch,
+            keys: self.keys_to_read(branch),
         };
         self.mark_dirty(Key::Branch(branch));
         Some(MetaResponse::RemoteSession(Box::new(elsewhere)))

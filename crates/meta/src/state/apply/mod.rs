@@ -50,6 +50,7 @@ impl MetaState {
                 Response::Admin(self.dispatch_provisioning(at, *volume, action))
             }
             Op::Pools(op) => Response::Admin(self.dispatch_pools(at, op)),
+            Op::Keys(op) => Response::Admin(self.dispatch_keys(at, op)),
             Op::Audited { op, .. } => self.dispatch_op(at, op),
             Op::AuditAppend(entry) => {
                 self.append_audit(audit::Entry::clone(entry));

@@ -75,6 +75,7 @@ impl MetaState {
             name,
             in_trash: volume.is_some_and(|id| self.trash.contains_key(&id)),
             as_of: self.list_index(),
+            key: self.key_of(branch),
         }
     }
 

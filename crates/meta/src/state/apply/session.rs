@@ -293,6 +293,7 @@ impl MetaState {
             clean,
             loss_accepted: row.loss_accepted,
             down: self.drives_down(),
+            keys: self.keys_to_read(branch),
         })
     }
 

@@ -281,6 +281,7 @@ impl MetaState {
                 .into_iter()
                 .chain(self.levels_below(branch))
                 .collect(),
+            keys: self.keys_to_read(branch),
         }))
     }
 }

@@ -98,14 +98,15 @@ impl MetaState {
         let branch = row.volume.branch;
         self.trash.remove(&id);
         self.mark_dirty(Key::Trash(id));
-        self.erase_volume(at, id, branch);
+        self.erase_volume(at, id, branch, &name);
         self.log_event(at, EventKind::VolumeDeleted { name, forced: None });
         Ok(AdminResponse::Done)
     }
 
-    /// Erases the snapshots, policy bindings and unreferenced branches of a volume whose row has been
-    /// removed.
-    pub(crate) fn erase_volume(&mut self, at: u64, id: VolumeId, branch: BranchId) {
+    /// Erases the snapshots, policy bindings, unreferenced branches and key of the volume `name`, whose row has
+    /// been removed.
+    pub(crate) fn erase_volume(&mut self, at: u64, id: VolumeId, branch: BranchId, name: &str) {
+        let key = self.key_of_volume(id);
         // A snapshot group is atomic, so the seals of the other members are aborted too.
         if let Some(seal) = self.branches[&branch].sealing {
             self.apply_seal_abort(at, branch, seal.generation);
@@ -127,6 +128,7 @@ impl MetaState {
         for b in branches {
             self.erase_if_unreferenced(b);
         }
+        self.log_key_destroyed(at, key, name);
     }
 
     /// Returns the names of the other volumes that depend on this one.

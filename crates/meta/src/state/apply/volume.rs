@@ -212,7 +212,7 @@ impl MetaState {
         self.index.volume_names.remove(&name);
         self.mark_dirty(Key::Volume(id));
         self.end_job(at, branch, JobState::Aborted);
-        self.erase_volume(at, id, branch);
+        self.erase_volume(at, id, branch, &name);
         self.log_event(at, EventKind::VolumeDeleted { name, forced: force.cloned() });
         Ok(AdminResponse::Done)
     }

@@ -1,5 +1,6 @@
 //! The handlers of [`CatalogOp`], and the calls through which other commands keep the catalog consistent.
 
+use super::encryption::is_required;
 use super::property::{self, describe};
 use super::quota::Demand;
 use super::{
@@ -84,6 +85,9 @@ impl MetaState {
             (WriteMode::Create | WriteMode::Replace, _) => Properties::new(),
         };
         edit(&mut properties, edits);
+        if owner == Owner::Project && is_required(&properties) && !old.as_ref().is_some_and(is_required) {
+            self.check_all_encrypted(&name)?;
+        }
         if old.as_ref() != Some(&properties) {
             self.definitions_mut(owner).insert(name.clone(), Definition { properties });
             self.definitions_changed(
@@ -144,6 +148,7 @@ impl MetaState {
     ) -> Decision {
         let Resolved { class, ref placement, ref entry, .. } = *resolved;
         self.check_new_name(name)?;
+        self.check_encrypted(name, resolved.key.is_some())?;
         self.check_references(&entry.local.iter().map(|(key, value)| (*key, Some(value.clone()))).collect())?;
         if *placement != Placement::default() {
             self.check_placement(placement, class.copies)?;
@@ -182,6 +187,10 @@ impl MetaState {
             unreachable!("both operations create a volume")
         };
         self.set_initial_placement(volume, placement.clone());
+        if let Some(key) = &resolved.key {
+            self.store_key(key);
+            self.bind_key(self.volumes[&volume].branch, Some(key.id));
+        }
         let expiry = resolved.expires_after_ms.map(|lifetime| self.expiry_after(at, lifetime));
         self.set_entry(volume, Entry { expiry, ..entry.clone() });
         self.limits_changed(volume);

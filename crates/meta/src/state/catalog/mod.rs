@@ -9,9 +9,11 @@
 //! - Only existing volumes, including those in the trash, have a row, and no row is empty.
 //! - Every class that a volume or a project names exists, and so does every policy that a class or a project names.
 //! - No command lets a project grow beyond its quotas. A quota may be lowered below the present usage.
+//! - No command puts an unencrypted volume into a project that requires encryption.
 //! - A volume's project may be missing after a recovery from the drives. It then has no quotas or defaults.
 
 mod apply;
+pub(crate) mod encryption;
 pub mod property;
 mod quota;
 mod resolve;
@@ -24,6 +26,7 @@ pub use text::{CatalogEvent, CatalogRefusal};
 use crate::api::command::Plan;
 use crate::state::model::{Class, ClassChange};
 use crate::state::pools::Placement;
+use proto::keys::WrappedKey;
 use proto::{BranchId, Generation, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,6 +95,8 @@ pub struct Config {
     pub labels: BTreeMap<String, String>,
     /// The keys of the labels to remove.
     pub remove_labels: BTreeSet<String>,
+    /// A new data key, which a new volume takes if it is to be encrypted. Only metad's I/O layer sets it.
+    pub key: Option<WrappedKey>,
 }
 
 /// How a write treats an existing project or class.
@@ -128,6 +133,8 @@ pub struct Resolved {
     pub expires_after_ms: Option<u64>,
     /// Its row, without the expiry.
     pub entry: Entry,
+    /// Its data key, if it is encrypted.
+    pub key: Option<WrappedKey>,
 }
 
 /// A change of the catalog. `owner` is a project or a class.

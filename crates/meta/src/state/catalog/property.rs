@@ -1,5 +1,6 @@
 //! The properties of volumes, classes and projects: their names, their syntax and where each applies.
 
+use super::encryption::{OFF, ON, REQUIRED};
 use super::{CatalogRefusal, Owner};
 use crate::api::validate::check_name;
 use crate::state::pools::{FailureDomain, Media};
@@ -35,6 +36,8 @@ pub enum Property {
     FailureDomain,
     /// The zones that may hold replicas.
     Zones,
+    /// Whether a new volume is encrypted.
+    Encryption,
     /// The snapshot policy that is attached to a new volume.
     SnapshotPolicy,
     /// The milliseconds after which the volume moves to the trash.
@@ -89,13 +92,14 @@ pub type Edits = BTreeMap<Property, Option<Value>>;
 
 impl Property {
     /// Every property, in the order of display.
-    pub const ALL: [Property; 16] = [
+    pub const ALL: [Property; 17] = [
         Property::Class,
         Property::Pool,
         Property::Media,
         Property::Copies,
         Property::FailureDomain,
         Property::Zones,
+        Property::Encryption,
         Property::SnapshotPolicy,
         Property::ExpiresAfter,
         Property::Iops,
@@ -117,6 +121,7 @@ impl Property {
             Property::Copies => "copies",
             Property::FailureDomain => "failure_domain",
             Property::Zones => "zones",
+            Property::Encryption => "encryption",
             Property::SnapshotPolicy => "snapshot_policy",
             Property::ExpiresAfter => "expires_after",
             Property::Iops => "iops",
@@ -160,6 +165,7 @@ impl Property {
             Property::Media => "nvme, ssd, hdd or none",
             Property::Copies => "a number from 1 to 5",
             Property::FailureDomain => "node or zone",
+            Property::Encryption => "on, off or required",
             Property::Zones => "names of zones with commas between them, or none",
             Property::ExpiresAfter => "a duration of at least a second, such as 7d, or none",
             Property::Iops => "a number of at least 100, or none",
@@ -183,6 +189,7 @@ impl Property {
             Property::Pool => name(text).map(Value::Name),
             Property::Copies => within(text.parse().ok()?, 1..=COPIES_MAX.into()),
             Property::FailureDomain => matches!(text, "node" | "zone").then(|| Value::Name(text.into())),
+            Property::Encryption => [ON, OFF, REQUIRED].contains(&text).then(|| Value::Name(text.into())),
             _ if text == "none" => Some(Value::None),
             Property::Class | Property::SnapshotPolicy => name(text).map(Value::Name),
             Property::Media => Some(Value::Name(text.parse::<Media>().ok()?.to_string())),
@@ -306,7 +313,7 @@ mod tests {
 
     #[test]
     fn values_are_formatted_as_they_are_parsed() {
-        let pairs = "class=fast pool=p media=hdd copies=2 failure_domain=zone zones=a,b snapshot_policy=none \
+        let pairs = "class=fast pool=p media=hdd copies=2 failure_domain=zone zones=a,b encryption=on snapshot_policy=none \
                      expires_after=7d12h iops=3000 throughput=125MB/s burst=500ms grow_up_to=1TiB \
                      max_volume_size=4097B max_snapshots=0 quota=1500GB overcommit=150% iops=inherit";
         for pair in pairs.split(' ') {

@@ -3,11 +3,13 @@
 //! A volume's own value comes first, then that of its class, then that of its project. For a
 //! [limit](Property::is_limit), the lower of the last two applies, so that choosing a class cannot lift a project's limit.
 
+use super::encryption;
 use super::property::{self, PRESETS, domain_value};
 use super::{CatalogRefusal, Config, Definition, Entry, Owner, Properties, Property, Resolved, Value};
 use crate::api::refusal::AdminRefusal;
 use crate::api::validate::check_labels;
 use crate::state::MetaState;
+use crate::state::keys::KeyRefusal;
 use crate::state::model::{Class, ClassChange};
 use crate::state::pools::{FailureDomain, Placement};
 use proto::VolumeId;
@@ -97,6 +99,15 @@ impl Layers<'_> {
             number => number.unwrap_or(u64::MAX),
         };
         class.into_iter().chain(project).min_by_key(rank)
+    }
+
+    /// Returns the project or class that requires encryption, if there is one.
+    pub fn requirement(&self) -> Option<Source> {
+        let project = self.project.filter(|(_, all)| encryption::is_required(all));
+        let class = self.class.as_ref().filter(|(_, all)| encryption::is_required(all));
+        project
+            .map(|(name, _)| Source::Project(name.into()))
+            .or(class.map(|(name, _)| Source::Class((*name).into())))
     }
 
     pub fn number(&self, property: Property) -> Option<(u64, Source)> {
@@ -245,11 +256,18 @@ impl MetaState {
         }
         let policy = take(Property::SnapshotPolicy).and_then(|policy| policy.name().map(String::from));
         let expires_after_ms = take(Property::ExpiresAfter).and_then(|lifetime| lifetime.number());
+        let encrypted_by = self.resolve_encryption(name, &layers, source)?;
+        let key =
+            encrypted_by.as_ref().map(|_| config.key.clone().ok_or(KeyRefusal::KeyNeeded)).transpose()?;
+        let origin = encrypted_by.filter(|origin| *origin != Source::Local);
+        initial.extend(
+            origin.map(|origin| (Property::Encryption, (Value::Name(encryption::ON.into()), origin))),
+        );
         local.retain(|property, value| {
             !property.is_initial() || (*property == Property::Class && *value != Value::None)
         });
         let entry = Entry { local, initial, labels: config.labels.clone(), expiry: None };
-        Ok(Resolved { class, placement, policy, expires_after_ms, entry })
+        Ok(Resolved { class, placement, policy, expires_after_ms, entry, key })
     }
 
     /// Returns `base` with the placement properties that `get` yields.
@@ -296,6 +314,8 @@ impl MetaState {
             |names: BTreeSet<String>| if names.is_empty() { Value::None } else { Value::Names(names) };
         let policies =
             names(self.policies_of(volume).map(|policy| self.policies[&policy].name.clone()).collect());
+        let is_plain = self.key_of_volume(volume).is_none();
+        let encryption = Value::Name(if is_plain { encryption::OFF } else { encryption::ON }.into());
         let actual = [
             (
                 Property::Class,
@@ -306,6 +326,7 @@ impl MetaState {
             (Property::Copies, Value::Number(class.copies.into()), class.automatic),
             (Property::FailureDomain, domain_value(domain), domain == FailureDomain::Node),
             (Property::Zones, names(zones), false),
+            (Property::Encryption, encryption, is_plain),
             (Property::SnapshotPolicy, policies, false),
         ];
         // A value that has changed since the volume was created no longer comes from its class or project.

@@ -29,7 +29,9 @@ impl MetaState {
     pub(super) fn apply_adopt(&mut self, at: u64, branch: BranchId, name: Option<&String>) -> Decision {
         let adoption = self.adoption(branch)?;
         let label = match name {
-            Some(name) => VolumeLabel { name: name.clone(), in_trash: false, as_of: self.list_index() },
+            Some(name) => {
+                VolumeLabel { name: name.clone(), in_trash: false, as_of: self.list_index(), key: None }
+            }
             None => adoption.new[0].1.label.clone(),
         };
         let replaced = adoption.replaced.as_ref().map(|(b, _)| self.branches[b].volume);
@@ -137,6 +139,7 @@ impl MetaState {
         let new = Branch::new(volume, found.geometry, class, Epoch(0));
         let row = Branch { parent: level, parent_linked, phase: Phase::Ready, clean: false, ..new };
         self.branches.insert(branch, row);
+        self.bind_key(branch, found.label.key);
         self.chunks.insert(branch, Chunks::new(class.copies));
         self.index.branches.insert((volume, branch));
         if let Some(level) = level.filter(|_| parent_linked) {

@@ -383,6 +383,7 @@ impl Fleet {
         self.request += 1;
         let node = NodeId(n);
         let request = MetaRequest::Attach {
+            keys: None,
             request: RequestId(self.request),
             volume: VolumeRef::Branch(branch),
             node,

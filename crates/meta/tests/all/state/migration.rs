@@ -33,8 +33,15 @@ fn a_permit_admits_one_node_once_and_leaves_the_holder_attached() {
     assert_eq!(permit(&mut world, volume, Some(2)), Ok(AdminResponse::ConditionMet(true)));
     assert!(is_held(&world.attach(branch, 3, GUEST)), "the permit names another node");
     let geometry = world.state.branches()[&branch].geometry;
-    let elsewhere =
-        RemoteSession { volume, branch, name: "v".into(), geometry, node: NodeId(1), epoch: Epoch(2) };
+    let elsewhere = RemoteSession {
+        volume,
+        branch,
+        name: "v".into(),
+        geometry,
+        node: NodeId(1),
+        epoch: Epoch(2),
+        keys: None,
+    };
     assert_eq!(world.attach(branch, 2, GUEST), MetaResponse::RemoteSession(Box::new(elsewhere)));
     assert!(is_held(&world.attach(branch, 2, GUEST)), "second attempt");
     assert_eq!(world.epoch(branch), Epoch(2), "the session is the same");
