@@ -88,6 +88,7 @@ bugs! {
     "reconcile_into_new" volume.reconcile_into_new "reconcile an earlier session's writes into the new generation";
     "seal_leaves_attempt" volume.seal_leaves_attempt "keep a resync attempt running across a seal";
     "parent_head" volume.parent_head "read a clone's absent blocks from the parent's head instead of its snapshot";
+    "own_key_for_parent" volume.own_key_for_parent "decrypt a clone's inherited blocks with its own key";
     "full_replica_stays_in_sync" volume.full_replica_stays_in_sync "keep a replica in-sync after it refused a write for lack of space";
     "detach_under_snapshot" volume.detach_under_snapshot "detach a clone from its parent while one of its snapshots needs the parent";
     "grow_before_size_recorded" volume.grow_before_size_recorded "use a larger size before the drives of existing chunks have recorded it";

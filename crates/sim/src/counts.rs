@@ -40,6 +40,7 @@ counted! {
         Leaderless = "metad without a leader",
         MetadSlow = "metad slow",
         MetadRestored = "metadata lost and restored from a backup",
+        KeyServiceDown = "failed requests for keys",
         ResponseLost = "metad response lost",
         CommandDuplicated = "command applied twice",
         CommandLate = "command applied late",
@@ -139,6 +140,8 @@ counted! {
         Migrate = "live migrations started",
         Migrated = "live migrations completed",
         Move = "moves between pools requested",
+        Encrypted = "encrypted volumes requested",
+        EncryptedClone = "encrypted clones requested",
     }
 }
 

@@ -75,6 +75,10 @@ pub fn run(seed: u64, options: Options) -> Outcome {
     if options.bugs == Bugs::default() || options.focus == Focus::Pools {
         scenario.add_pools(options.focus);
     }
+    // The same holds for encryption, except for the one bug that needs it.
+    if options.bugs == Bugs::default() || options.bugs.volume.own_key_for_parent {
+        scenario.add_encryption(options.bugs.volume.own_key_for_parent);
+    }
     if options.steps {
         println!("{scenario:#?}");
     }

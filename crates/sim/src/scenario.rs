@@ -72,6 +72,8 @@ pub struct Scenario {
     pub discard: Option<DiscardPolicy>,
     /// Set if the cluster has two pools, between which the operator moves volumes.
     pub pools: Option<Pools>,
+    /// The share of volumes and clones that are encrypted, in permille, if any are.
+    pub encryption: Option<u64>,
 }
 
 /// The parameters of a scenario with pools.
@@ -239,6 +241,12 @@ impl Scenario {
         }
     }
 
+    /// Makes some volumes of some scenarios encrypted, or with `always` of every scenario.
+    pub fn add_encryption(&mut self, always: bool) {
+        let mut rng = Rng::new(self.seed ^ 0xae5);
+        self.encryption = (rng.permille(400) || always).then(|| rng.pick(&[500, 1000]));
+    }
+
     #[expect(clippy::too_many_lines, reason = "one line per parameter, in the order of the draws")]
     fn draw_with_unlimited_network(seed: u64, nodes: Option<usize>, focus: Focus) -> Scenario {
         let mut rng = Rng::new(seed);
@@ -305,6 +313,7 @@ impl Scenario {
             scrub: Span::secs(feature_rng.pick(&[4, 10, 20])),
             discard: draw_discard(seed),
             pools: None,
+            encryption: None,
             operator: OperatorMix {
                 snapshots,
                 groups,

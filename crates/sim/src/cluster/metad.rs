@@ -327,6 +327,10 @@ impl World {
         if matches!(request, MetaRequest::Heartbeat { .. }) {
             self.serve(ServiceEvent::Clock { node: from, wall_ms: wall_ms(self.now) });
         }
+        if let MetaRequest::Unlock { keys } = &request {
+            let response = self.unlock(keys);
+            return self.metad_effect(ServiceEffect::RespondToNode { token: t, response });
+        }
         self.serve(ServiceEvent::Node { from, token: t, request });
     }
 

@@ -37,6 +37,7 @@ impl World {
             process: ProcessNumber(machine.processes),
             boot_id: machine.boot,
             seed: machine.rng.next(),
+            new_cipher: crate::workload::encryption::new_cipher,
         };
         let mut node = Box::new(Node::new(params, machine.clock.local(now)));
         node.set_bugs(self.bugs.node, self.bugs.store, self.bugs.volume);

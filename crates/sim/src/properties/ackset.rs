@@ -9,8 +9,10 @@ use super::{IssuedRequest, PropertyState};
 use crate::cluster::inspect::Block;
 use crate::cluster::metad::CLUSTER;
 use crate::counts::Property;
+use crate::workload::encryption::encrypted;
 use crate::workload::layout::{block_at, blocks_of, whole_blocks_of};
 use crate::world::World;
+use proto::keys::DataKeyId;
 use proto::record::Checksum;
 use proto::{ChunkIndex, Map, Ticket};
 use volume::{GuestOp, GuestRequest};
@@ -22,13 +24,15 @@ pub struct AckSet {
 }
 
 impl AckSet {
-    pub fn record_request(&mut self, volume: usize, request: &GuestRequest) {
-        let contents = |i: usize| match &request.op {
+    pub fn record_request(&mut self, volume: usize, key: Option<DataKeyId>, request: &GuestRequest) {
+        let stored = |block, bytes: &[u8]| match key {
+            Some(_) => Block::Data(Checksum::of(CLUSTER, encrypted(key, block, bytes).bytes())),
+            None => Block::Data(Checksum::of(CLUSTER, bytes)),
+        };
+        let contents = |i: usize, block: u64| match &request.op {
             // Zeroes that keep their space allocated are stored as data.
-            GuestOp::WriteZeroes { no_hole: true, .. } => {
-                Block::Data(Checksum::of(CLUSTER, &[0; proto::limits::BLOCK]))
-            }
-            GuestOp::Write { data, .. } => Block::Data(Checksum::of(CLUSTER, data.payload.block(i))),
+            GuestOp::WriteZeroes { no_hole: true, .. } => stored(block, &[0; proto::limits::BLOCK]),
+            GuestOp::Write { data, .. } => stored(block, data.payload.block(i)),
             _ => Block::Zero,
         };
         let changes = matches!(
@@ -41,7 +45,10 @@ impl AckSet {
         let first = blocks_of(&request.op).next();
         for (chunk, block) in whole_blocks_of(&request.op) {
             let from = first.map_or(0, |f| distance(f, (chunk, block)));
-            self.history.entry((volume, chunk, block)).or_default().push((request.ticket, contents(from)));
+            self.history
+                .entry((volume, chunk, block))
+                .or_default()
+                .push((request.ticket, contents(from, block_at((chunk, block)))));
         }
     }
 }

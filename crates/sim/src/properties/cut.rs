@@ -6,13 +6,16 @@
 //! also serve as the reference for VIEWS, for snapshot readers and for the initial contents of clones.
 
 use crate::cluster::inspect::Block;
+use crate::cluster::metad::CLUSTER;
 use crate::counts::Property;
+use crate::workload::encryption::decrypted;
 use crate::workload::layout::{Layout, block_at, locate_block};
 use crate::workload::operator::SnapshotRow;
 use crate::world::World;
 use oracle::{Value, ZERO};
 use proto::limits::BLOCK;
 use proto::message::View;
+use proto::record::Checksum;
 use proto::{BranchId, ChunkIndex, Generation, Level, ReplicaLocation};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -218,6 +221,12 @@ impl World {
                 let view = View::At(generation);
                 let Some(payload) = self.bytes_in(location, branch, at.0, at.1, view) else {
                     return Ok(None);
+                };
+                let payload = decrypted(self.key_of_branch(branch), block, payload.bytes());
+                // The checksum is that of what a reader gets, whichever key the block is stored under.
+                let held = match self.key_of_branch(branch) {
+                    Some(_) => Block::Data(Checksum::of(CLUSTER, payload.bytes())),
+                    None => held,
                 };
                 let piece = ReadPiece::Data { payload, skip: 0, len: 4096 };
                 match layout.values(block * BLOCK as u64, BLOCK as u64, &[piece]) {

@@ -54,9 +54,15 @@ pub struct PropertyState {
 }
 
 impl PropertyState {
-    pub fn record_request(&mut self, now: Time, volume: usize, client: u32, request: &GuestRequest) {
+    pub fn record_request(
+        &mut self,
+        now: Time,
+        (volume, key): (usize, Option<proto::keys::DataKeyId>),
+        client: u32,
+        request: &GuestRequest,
+    ) {
         let a = IssuedRequest { at: now, client, op: request.op.clone() };
-        self.ackset.record_request(volume, request);
+        self.ackset.record_request(volume, key, request);
         self.in_flight.insert((volume, request.ticket), a);
         self.times.insert((volume, request.ticket), (now, None));
     }

@@ -90,7 +90,8 @@ impl World {
         };
         let c = &v.clients[client];
         let (host, run_id, export, client) = (c.host, c.run_id, c.export, c.number);
-        self.properties.record_request(self.now, volume, client, &request);
+        let key = self.key_named(&self.volumes[volume].name);
+        self.properties.record_request(self.now, (volume, key), client, &request);
         if let GuestOp::Write { offset, fua: true, .. } = request.op
             && self.rng.permille(500)
         {

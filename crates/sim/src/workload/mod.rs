@@ -5,6 +5,7 @@
 //! `lineage` follows the resulting clones and rollbacks, and `readers` reads snapshots.
 
 pub mod driver;
+pub mod encryption;
 pub mod guest;
 pub mod layout;
 mod lineage;

@@ -261,15 +261,16 @@ impl World {
         if from.is_none() {
             self.record_snapshot_request(format!("~{id:032x}"), 1);
         }
+        let source = self.volumes[v].name.clone();
         let request = AdminRequest::VolumeClone {
-            source: self.volumes[v].name.clone(),
+            config: self.config_for(&name, Some(&source)),
+            source,
             snapshot: from.map(|r| r.name.clone()),
             name,
             size: (more > 0).then_some(size + more),
             class: None,
             prefer: None,
             id,
-            config: Default::default(),
         };
         self.submit_admin(request);
     }

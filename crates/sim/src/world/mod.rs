@@ -174,6 +174,8 @@ pub struct World {
     pub metad: Metad,
     /// Every volume that has existed in this run. Entries are never removed, so an index identifies a volume.
     pub volumes: Vec<Volume>,
+    /// The data key of each encrypted volume, by name.
+    pub keys: proto::Map<String, proto::keys::DataKeyId>,
     pub checker: Checker,
     pub damage: DamageTracker,
     pub properties: PropertyState,
@@ -213,6 +215,7 @@ impl World {
         let mut world = World {
             now: Time(1_000_000_000),
             volumes: volumes.collect(),
+            keys: proto::Map::default(),
             net: Net::new(scenario.latency.net_base, scenario.latency.net_jitter, scenario.bandwidth),
             metad: Metad::new(&scenario, bugs.meta, rng.fork()),
             queue: Queue::default(),

@@ -27,6 +27,7 @@ impl World {
             self.schedule(Span::millis(1), Scheduled::Start { host: i });
         }
         self.create_pools();
+        self.allow_encryption();
         if let Some(d) = self.scenario.down_out {
             self.metad
                 .apply_directly(Op::SettingSet { setting: meta::settings::Setting::DownOut(d.as_millis()) });
@@ -94,12 +95,12 @@ impl World {
             let name = self.volumes[v].name.clone();
             if self.metad.branch(&name).is_none() && may_create {
                 let request = AdminRequest::VolumeCreate {
+                    config: self.config_for(&name, None),
                     name,
                     size: self.scenario.initial_size(&self.volumes[v].layout),
                     chunk_shift: Some(proto::limits::CHUNK_SHIFT_MIN),
                     class: Class::of_copies(self.scenario.redundancy.copies[v]),
                     prefer: None,
-                    config: Default::default(),
                 };
                 self.admin(request);
             }

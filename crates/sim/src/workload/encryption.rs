@@ -1,0 +1,115 @@
+//! Encrypted volumes and clones, and a key service that is sometimes down.
+//!
+//! The simulator checks that each block meets the right key and position, not the cipher itself, so it uses a much
+//! faster one. The properties derive each block's expected ciphertext from the key that the operator chose for the
+//! volume, so a replica that holds plaintext violates ACKSET.
+
+use crate::counts::{Fault, Operator};
+use crate::world::{Phase, World};
+use meta::Op;
+use meta::catalog::{Config, Property, Value};
+use proto::compat::FeatureLevel;
+use proto::control::{MetaRefusal, MetaResponse};
+use proto::keys::{Cipher, DataKey, DataKeyId, WrappedKey};
+use proto::limits::BLOCK;
+use proto::{PageBuf, Payload};
+use std::rc::Rc;
+
+/// Adds a pad that depends on the key and on the position to each word. Unlike with XOR, encrypting twice is noticed.
+struct Pad(u64);
+
+impl Pad {
+    fn apply(&self, first_block: u64, from: &[u8], to: &mut [u8], combine: impl Fn(u64, u64) -> u64) {
+        for (block, (from, to)) in (first_block..).zip(from.chunks(BLOCK).zip(to.chunks_mut(BLOCK))) {
+            let pad = proto::checksum::xxh3(self.0, &block.to_le_bytes());
+            for (from, to) in from.as_chunks().0.iter().zip(to.as_chunks_mut().0) {
+                *to = combine(u64::from_le_bytes(*from), pad).to_le_bytes();
+            }
+        }
+    }
+}
+
+impl Cipher for Pad {
+    fn encrypt(&self, first_block: u64, from: &[u8], to: &mut [u8]) {
+        self.apply(first_block, from, to, u64::wrapping_add);
+    }
+
+    fn decrypt(&self, first_block: u64, from: &[u8], to: &mut [u8]) {
+        self.apply(first_block, from, to, u64::wrapping_sub);
+    }
+}
+
+/// Creates the cipher of a simulated node. A simulated key begins with its ID.
+pub fn new_cipher(key: &DataKey) -> Rc<dyn Cipher> {
+    Rc::new(Pad(u64::from_le_bytes(*key.bytes().first_chunk().expect("a key has 64 bytes"))))
+}
+
+/// Returns how the volume's block number `block` with the contents `bytes` is stored under `key`.
+pub fn encrypted(key: Option<DataKeyId>, block: u64, bytes: &[u8]) -> Payload {
+    let mut stored = PageBuf::copy_of(bytes);
+    key.into_iter().for_each(|key| Pad(key.0).encrypt(block, bytes, stored.bytes_mut()));
+    stored.freeze()
+}
+
+/// Reverses [`encrypted`].
+pub fn decrypted(key: Option<DataKeyId>, block: u64, stored: &[u8]) -> Payload {
+    let mut bytes = PageBuf::copy_of(stored);
+    key.into_iter().for_each(|key| Pad(key.0).decrypt(block, stored, bytes.bytes_mut()));
+    bytes.freeze()
+}
+
+impl World {
+    /// Raises the feature level, if the scenario has encryption.
+    pub fn allow_encryption(&mut self) {
+        if self.scenario.encryption.is_some() {
+            self.metad.apply_directly(Op::LevelRaise { to: FeatureLevel::PROVISIONING });
+        }
+    }
+
+    /// Returns the key of the volume `name`, or `None` if it is not encrypted. `source` is the volume that it clones.
+    fn draw_key(&self, name: &str, source: Option<&str>) -> Option<DataKeyId> {
+        let hash = proto::checksum::xxh3(self.scenario.seed, name.as_bytes());
+        let inherits = source.is_some_and(|source| self.key_named(source).is_some());
+        (hash % 1000 < self.scenario.encryption? || inherits).then_some(DataKeyId(hash.max(1)))
+    }
+
+    /// Returns the key that the operator chose for the volume `name`. A rollback keeps both.
+    pub fn key_named(&self, name: &str) -> Option<DataKeyId> {
+        self.keys.get(name).copied()
+    }
+
+    /// Returns the key of the volume that uses or used `branch`.
+    pub fn key_of_branch(&self, branch: proto::BranchId) -> Option<DataKeyId> {
+        self.key_named(&self.volumes[self.volume_of_branch(branch)?].name)
+    }
+
+    /// Decides whether the new volume `name` is encrypted, and returns the configuration that requests that.
+    pub fn config_for(&mut self, name: &str, source: Option<&str>) -> Config {
+        let Some(id) = self.draw_key(name, source) else { return Config::default() };
+        if self.keys.insert(name.into(), id).is_none() {
+            self.counts.operator(if source.is_some() {
+                Operator::EncryptedClone
+            } else {
+                Operator::Encrypted
+            });
+        }
+        Config {
+            properties: [(Property::Encryption, Some(Value::Name("on".into())))].into(),
+            key: Some(WrappedKey { id, wrapping_key: "sim".into(), ciphertext: String::new() }),
+            ..Config::default()
+        }
+    }
+
+    /// Does what metad's I/O layer does with a request for keys. It fails now and then during the faults.
+    pub fn unlock(&mut self, ids: &[DataKeyId]) -> MetaResponse {
+        let is_down = self.phase == Phase::Faults && self.rng.permille(200);
+        if is_down {
+            self.counts.fault(Fault::KeyServiceDown);
+        }
+        if is_down || ids.iter().any(|id| !self.metad.state.wrapped_keys().contains_key(id)) {
+            return MetaResponse::Refused(MetaRefusal::KeyUnavailable { reason: "simulated".into() });
+        }
+        let key = |id: &DataKeyId| DataKey::from_bytes(&[&id.0.to_le_bytes()[..], &[0; 56]].concat());
+        MetaResponse::Keys(ids.iter().map(|id| (*id, key(id).expect("an ID is not 0"))).collect())
+    }
+}
