@@ -5,6 +5,7 @@
 
 use super::file::{File, Keep, Policy, Pool, Properties, SCHEMA, Text, Volume};
 use super::state::{DEFAULT_POOL, INHERITED, State, Values, VolumeState, location_of, pool_of};
+use super::volumes::is_encrypting;
 use crate::output::drive_id;
 use api::v1;
 use proto::limits::{CHUNK_SHIFT_DEFAULT, min_in_sync_default};
@@ -101,6 +102,10 @@ fn properties(state: &State, old: &VolumeState, now_ms: u64) -> Properties {
         if inherited(key).map_or(is_open || old.value(key) != default, |value| old.value(key) != value) {
             properties.set(key, old.value(key));
         }
+    }
+    let is_encrypted = !info.key.is_empty();
+    if inherited("encryption").and_then(is_encrypting).unwrap_or(false) != is_encrypted {
+        properties.set("encryption", if is_encrypted { "on" } else { "off" });
     }
     let has_minimum =
         u8::try_from(info.copies).is_ok_and(|n| info.min_in_sync != u32::from(min_in_sync_default(n)));

@@ -182,6 +182,7 @@ fn errors_name_their_line() {
         ("pools:\n  a:\n    drives:\n    - n2:/c".into(), 1007, 4, "n2:/c"),
         ("volumes:\n  db:\n    size: 1M".into(), 2721, 3, "never shrinks"),
         ("volumes:\n  db: {size: 1G, write_through: true}".into(), 2721, 2, "write_through=false"),
+        ("volumes:\n  db: {size: 1G, properties: {encryption: on}}".into(), 2721, 2, "encryption=off"),
         ("policies:\n  nightly: {schedules: [daily], keep: {daily: 7}}".into(), 2721, 2, "cannot be changed"),
     ] {
         let error = steps(&yaml).expect_err(&yaml);
@@ -218,6 +219,26 @@ fn an_export_changes_nothing_and_overrides_what_a_new_volume_would_inherit() {
          label app=shop, label id=007",
         "+ volume kept: 1GiB, class=temporary, copies=3, expires_after=none, pool=default, snapshot_policy=none",
         "+ volume lab/old: 1GiB, class=none, grow_up_to=2GiB",
+    ];
+    assert_eq!(Vec::from_iter(plan(&file, &state).unwrap().iter().map(Step::to_string)), expected);
+}
+
+#[test]
+fn an_export_states_the_encryption_where_a_new_volume_would_differ() {
+    let mut state = State { classes: [("secret".into(), pairs("encryption=on"))].into(), ..State::default() };
+    for (name, class, key) in [("own", "", "1"), ("inherited", "secret", "2"), ("plain", "secret", "")] {
+        let (name, mut volume) = volume(name, class, "");
+        volume.info.key = key.into();
+        state.volumes.insert(name, volume);
+    }
+    let file = File::parse(&export(&state, 0).to_yaml()).unwrap();
+    assert!(plan(&file, &state).unwrap().is_empty());
+
+    state.volumes.clear();
+    let expected = [
+        "+ volume inherited: 1GiB, class=secret",
+        "+ volume own: 1GiB, encryption=on",
+        "+ volume plain: 1GiB, class=secret, encryption=off",
     ];
     assert_eq!(Vec::from_iter(plan(&file, &state).unwrap().iter().map(Step::to_string)), expected);
 }

@@ -43,6 +43,11 @@ impl Planner<'_> {
     }
 }
 
+/// Returns whether this value of the property `encryption` encrypts a volume, or `None` if the value is invalid.
+pub fn is_encrypting(value: &str) -> Option<bool> {
+    matches!(value, "on" | "required" | "off").then_some(value != "off")
+}
+
 fn attachment(volume: &Text, policy: &str, detach: bool) -> Step {
     let (verb, consent) = if detach { ("detach", Consent::Confirmation) } else { ("attach", Consent::None) };
     let request = v1::AttachPolicyRequest {
@@ -122,7 +127,10 @@ impl Difference<'_> {
         let (name, old, new) = (self.name, &self.old.info, self.new);
         let chunk_size = new.chunk_size.as_ref().map(Text::size).transpose()?;
         let flag = |new: Option<bool>, old: bool| new.filter(|new| *new != old).map(|_| old.to_string());
+        let encrypts = new.property("encryption").and_then(|value| is_encrypting(value));
+        let encryption = if old.key.is_empty() { "off" } else { "on" };
         let differing = [
+            ("encryption", encrypts.filter(|new| *new == old.key.is_empty()).map(|_| encryption.into())),
             (
                 "chunk_size",
                 chunk_size.filter(|size| *size != old.chunk_bytes).map(|_| size_text(old.chunk_bytes)),
@@ -191,6 +199,8 @@ impl Difference<'_> {
             match key {
                 // `media` only chooses the pool of a new volume.
                 _ if key == "media" || PLACEMENT.contains(&key) || REPLICATION.contains(&key) => {}
+                // `check_fixed` has compared a valid value, and metad explains an invalid one.
+                "encryption" if is_encrypting(value).is_some() => {}
                 // Setting a lifetime again would restart it on every run.
                 "expires_after" if (value == "none") == (old.value("expires") == "none") => {}
                 "expires_after" => drop(changes.insert(key, (None, Some(value)))),

@@ -420,7 +420,7 @@ pub const ERRORS: &[Entry] = entries! {
     /// another backup.
     E1925 "Invalid backup file"
 
-    /// `blockctl cluster backup` never overwrites a file. Choose another path.
+    /// `blockctl cluster backup` and `blockctl key export` never overwrite a file. Choose another path.
     E1926 "Backup file already exists"
 
     /// A file could not be read or written, or another system call failed. The message names the file
@@ -753,6 +753,7 @@ pub const ERRORS: &[Entry] = entries! {
 
     /// A volume takes its pool, failure domain, zones and snapshot policy from its class or project only when it is
     /// created. Change them with `blockctl volume move`, `blockctl policy attach` and `blockctl policy detach`.
+    /// To encrypt a volume, clone it with `--encrypt` and flatten the clone.
     E2702 "Property cannot be changed with volume set"
 
     /// A project must have no volumes, and a class no volumes or projects, not even in the trash. A policy must not be
@@ -781,7 +782,7 @@ pub const ERRORS: &[Entry] = entries! {
     /// with the line. Nothing was changed. `blockctl config export` prints a valid file.
     E2720 "Invalid configuration file"
 
-    /// `blockctl apply` never shrinks a volume, and cannot change a policy or a volume's `chunk_size`,
+    /// `blockctl apply` never shrinks a volume, and cannot change a policy or a volume's `encryption`, `chunk_size`,
     /// `write_through` or `fail_when_degraded`. Nothing was changed. Make the file agree with the cluster, or give
     /// the entry another name to create a new object.
     E2721 "Difference cannot be applied in place"
@@ -828,4 +829,27 @@ pub const ERRORS: &[Entry] = entries! {
     /// The cluster retains only its newest 50,000 audit records, so it cannot confirm an older one. Verify an old file
     /// with `--head`, or together with the files that continue it.
     E2761 "Audit record is no longer retained"
+
+    /// metad wraps the key of each encrypted volume with a key from its key file or from Vault, and could not use
+    /// that key. The `cause` line says why. If the cluster has never had an encrypted volume, run
+    /// `blockctl key generate`. Otherwise restore the file from a copy, because a new key cannot replace it.
+    /// `blockctl key status` checks all metads. See `docs/guides/encryption.md`.
+    E2800 "Wrapping key is unavailable"
+
+    /// A new wrapping key is not used until every metad that responds has it, so that it cannot be lost with one
+    /// host. Copy the key file to the named hosts. No restart is needed.
+    E2801 "Wrapping key is not on all metad hosts"
+
+    /// The file is not from `blockctl key export`, is truncated, or comes from a newer release. Neither the key
+    /// file nor a backup of the metadata can be imported.
+    E2802 "Invalid export of keys"
+
+    /// A data key is needed by its volume, also in the trash, and by all clones that inherit blocks from that
+    /// volume. Flatten or delete the clones, and erase the volume. That destroys the key.
+    E2803 "Key is in use"
+
+    /// A class or project with `encryption=required` admits no unencrypted volume, and a clone of an encrypted
+    /// volume is always encrypted. To convert a volume, clone it with `--encrypt`, flatten the clone, and delete
+    /// the original.
+    E2804 "Volume must be encrypted"
 };

@@ -102,6 +102,21 @@ pub const HEALTH: &[Entry] = entries! {
     /// together, so replace them one at a time before they fail.
     DRIVE_WEARING_OUT "Drive is wearing out"
 
+    /// The named metad could not unwrap the keys of encrypted volumes, so they could not be attached if it became
+    /// the leader. Copy the key file, and any token or certificate that it names, to that host. No restart is
+    /// needed. `blockctl key status` shows the state of each metad.
+    KEYS_NOT_ON_ALL_METADS "A metad lacks the wrapping key"
+
+    /// The metad leader cannot read its key file, or the key service is unreachable, sealed or refuses the token.
+    /// Attached volumes keep working, but no encrypted volume can be created or attached. If a blockd restarts,
+    /// the guests of its encrypted volumes wait. They continue by themselves once the cause is resolved.
+    KEYS_UNAVAILABLE "Keys cannot be unwrapped"
+
+    /// These encrypted volumes were recovered from the drives, which do not hold their keys. They cannot be
+    /// attached until you run `blockctl key import` with an export that is newer than the volumes. Without such
+    /// an export or a backup of the metadata, their data is lost.
+    KEY_MISSING "An encrypted volume lacks its key"
+
     /// Two running nodes cannot connect to each other's data port. Check the cables, switches, routes and
     /// firewalls between them. Only `blockctl doctor` reports this.
     LINK_DOWN "Network between two nodes is partitioned"

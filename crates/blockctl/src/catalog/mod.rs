@@ -82,7 +82,7 @@ mod tests {
         let errors = words
             .filter(|word| {
                 word.parse::<u32>()
-                    .is_ok_and(|number| (1001..2000).contains(&number) || (2100..2800).contains(&number))
+                    .is_ok_and(|number| (1001..2000).contains(&number) || (2100..2900).contains(&number))
             })
             .filter(|word| !NOT_ERROR_CODES.contains(word))
             .map(|word| format!("E{word}"));
@@ -92,6 +92,8 @@ mod tests {
                 "CLOCK_",
                 "CLUSTER_",
                 "DRIVE_",
+                "KEYS_",
+                "KEY_",
                 "LINK_",
                 "METAD_",
                 "NODE_",

@@ -14,6 +14,7 @@ mod definition;
 mod dev;
 mod drive;
 mod job;
+pub mod key;
 mod load;
 mod monitoring;
 mod node;
@@ -79,6 +80,9 @@ pub enum Command {
     /// Manage classes, which bundle a pool, copies, limits and a snapshot policy.
     #[command(subcommand, after_help = examples!("class list"))]
     Class(definition::ClassCommand),
+    /// Set up, rotate, export and erase the keys of encrypted volumes.
+    #[command(subcommand, after_help = examples!("key status"))]
+    Key(key::Command),
     Apply(crate::apply::Apply),
     /// Export the pools, policies, classes, projects and volumes as a file for `apply`.
     ///
@@ -161,6 +165,7 @@ impl Command {
             Command::Policy(command) => block_on(command.run(context)),
             Command::Project(command) => block_on(command.run(context)),
             Command::Class(command) => block_on(command.run(context)),
+            Command::Key(command) => block_on(command.run(context)),
             Command::Apply(args) => args.run(context),
             Command::Config(command) => block_on(command.run(context)),
             Command::User(command) => block_on(command.run(context)),

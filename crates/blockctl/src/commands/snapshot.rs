@@ -115,6 +115,10 @@ pub enum Command {
         /// Number of replicas of the volume that a full stream creates, from 1 to 5.
         #[arg(long, value_name = "N", default_value_t = 3)]
         copies: u32,
+        /// Encrypt the volume that a full stream creates. An incremental stream is refused with this option unless
+        /// the volume is encrypted.
+        #[arg(long)]
+        encrypt: bool,
         #[command(flatten)]
         socket: NbdSocket,
     },
@@ -132,8 +136,8 @@ impl Command {
             Command::Label { name, labels } => block_on(label(context, &name, &labels)),
             Command::Diff { from, to, socket } => transfer::diff(context, &socket.nbd, &from, &to),
             Command::Export(args) => args.run(context),
-            Command::Import { file, volume, copies, socket } => {
-                transfer::import(context, &socket.nbd, &file, &volume, copies)
+            Command::Import { file, volume, copies, encrypt, socket } => {
+                transfer::import(context, &socket.nbd, &file, &volume, copies, encrypt)
             }
         }
     }

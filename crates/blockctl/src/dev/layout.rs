@@ -5,6 +5,7 @@
 //! cluster.json    The ClusterInfo. Written once all daemons are ready.
 //! metad.addrs     The metads' addresses, one per line, for the nodes to read.
 //! api-token       The secret of an admin token for the dashboard. Only its owner can read it.
+//! keys.toml       The key file of all metads. It exists only after `key generate`.
 //! m1/             metad.toml, state/, admin.sock, log, pid
 //! n1/             blockd.toml, state/, drive0, nbd.sock, admin.sock, log, pid
 //! ```
@@ -127,6 +128,12 @@ impl DevCluster {
         self.daemon_dir(Daemon::node(node)).join("state")
     }
 
+    /// Returns the path of the key file that all metads share.
+    #[must_use]
+    pub fn key_file(&self) -> PathBuf {
+        self.dir.join("keys.toml")
+    }
+
     pub(super) fn metad_socket(&self, metad: Daemon) -> String {
         self.daemon_dir(metad).join("admin.sock").display().to_string()
     }
@@ -224,13 +231,17 @@ impl DevCluster {
         if len > SOCKET_PATH_MAX { Err(DevError::SocketPathTooLong { path, len }) } else { Ok(()) }
     }
 
-    /// Deletes the files that `dev up` creates for `nodes` nodes, and no others. The files that identify the
-    /// cluster go last, so a deletion that fails or is interrupted can be repeated.
+    /// Deletes the files that `dev up` creates for `nodes` nodes, the key file, and no others. The files that
+    /// identify the cluster go last, so a deletion that fails or is interrupted can be repeated.
     pub(super) fn remove_files(&self, nodes: u32) -> Result<()> {
         let dirs = Daemon::all(nodes).into_iter().map(|daemon| self.daemon_dir(daemon));
-        for path in
-            dirs.chain([self.addresses_file(), self.token_file(), self.marker_file(), self.info_file()])
-        {
+        for path in dirs.chain([
+            self.addresses_file(),
+            self.token_file(),
+            self.key_file(),
+            self.marker_file(),
+            self.info_file(),
+        ]) {
             let result =
                 if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
             if result.as_ref().is_err_and(|error| error.kind() != std::io::ErrorKind::NotFound) {

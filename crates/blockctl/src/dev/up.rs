@@ -223,7 +223,7 @@ async fn apply_settings(control: &Control, settings: &[(String, String)]) -> Res
 fn metad_config(id: u32) -> String {
     format!(
         "id = {id}\nstate_dir = \"state\"\nadmin_socket = \"admin.sock\"\naddress = \"127.0.0.1:0\"\n\
-         metrics_address = \"127.0.0.1:0\"\n"
+         metrics_address = \"127.0.0.1:0\"\nkey_file = \"../keys.toml\"\n"
     )
 }
 

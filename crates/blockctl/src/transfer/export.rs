@@ -6,6 +6,7 @@
 use super::input::invalid_stream;
 use super::{Cluster, Ranges, check_comparable, nbd_error, ranges_with_flag, windows};
 use crate::change::check_creatable;
+use crate::commands::key::warn_of_plaintext;
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
 use crate::output::Output;
@@ -22,6 +23,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use stream::{Begin, End, Item, Reader, ResumePoint, SnapshotRef, Writer};
@@ -48,13 +50,16 @@ pub fn export(
     let snapshot = cluster.snapshot(name)?;
     let base = base.map(|base| cluster.snapshot(base)).transpose()?;
     base.as_ref().map(|base| check_comparable(base, &snapshot)).transpose()?;
-    let header = stream_header(&cluster, &snapshot, base.as_ref())?;
+    let volume = cluster.volume(&name.volume)?;
+    let header = stream_header(&cluster, volume.chunk_bytes, &snapshot, base.as_ref())?;
     if let Some(output) = context.preview(&format!("export {name} to {}", path.display())) {
         Sink::check(path, resume, &header)?;
         return cluster.query(&name.to_string()).map(|()| output);
     }
-    let mut sink = Sink::open(path, resume, &header)?;
+    let mut sink = Sink::open(path, resume, &header, !volume.key.is_empty())?;
     let (file, to_stdout) = (path.display().to_string(), sink.file.is_none());
+    let destination = if to_stdout { "standard output" } else { &file };
+    warn_of_plaintext(&volume, destination);
     let (totals, text) = match sink.writer(&header)? {
         None => (End::default(), format!("{file} already holds the complete export of {name}")),
         Some(writer) => {
@@ -65,7 +70,6 @@ pub fn export(
                 let is_resumable = !to_stdout && error.fix.is_empty();
                 if is_resumable { error.fix("run the same command with --resume") } else { error }
             })?;
-            let destination = if to_stdout { "standard output" } else { &file };
             (totals, format!("Exported {name} to {destination} ({} of data)", format_size(totals.data)))
         }
     };
@@ -81,7 +85,12 @@ pub fn export(
     Ok(Output::new("snapshot.export/1", json, text))
 }
 
-fn stream_header(cluster: &Cluster, snapshot: &v1::Snapshot, base: Option<&v1::Snapshot>) -> Result<Begin> {
+fn stream_header(
+    cluster: &Cluster,
+    chunk_bytes: u64,
+    snapshot: &v1::Snapshot,
+    base: Option<&v1::Snapshot>,
+) -> Result<Begin> {
     let name = SnapshotName::of(snapshot);
 
     let point = |snapshot: &v1::Snapshot| SnapshotRef {
@@ -89,7 +98,6 @@ fn stream_header(cluster: &Cluster, snapshot: &v1::Snapshot, base: Option<&v1::S
         id: hex::encode(&snapshot.id),
         created_ms: snapshot.created_ms,
     };
-    let chunk_bytes = cluster.volume(&name.volume)?.chunk_bytes;
     Ok(Begin {
         format: stream::FORMAT,
         requires: Vec::new(),
@@ -124,7 +132,7 @@ impl Sink {
     /// Fails as [`Sink::open`] would, but leaves the destination unchanged.
     fn check(path: &Path, resume: bool, header: &Begin) -> Result<()> {
         if path == Path::new("-") {
-            Sink::open(path, resume, header).map(drop)
+            Sink::open(path, resume, header, false).map(drop)
         } else if resume && path.exists() {
             let file = File::options().read(true).write(true).open(path);
             scan_existing(&mut file.map_err(|error| open_error(path, &error))?, path, header).map(drop)
@@ -133,8 +141,9 @@ impl Sink {
         }
     }
 
-    /// Opens the destination. With `resume`, truncates the file after its last intact frame.
-    fn open(path: &Path, resume: bool, header: &Begin) -> Result<Sink> {
+    /// Opens the destination. With `resume`, truncates the file after its last intact frame. Only its owner
+    /// can read a new file that `is_private`.
+    fn open(path: &Path, resume: bool, header: &Begin, is_private: bool) -> Result<Sink> {
         let name = path.display().to_string();
         let mut sink = Sink { file: None, name, existing: Existing::Nothing, failed: false };
         if path == Path::new("-") {
@@ -148,6 +157,7 @@ impl Sink {
             .create(true)
             .truncate(false)
             .create_new(!resume)
+            .mode(if is_private { 0o600 } else { 0o666 })
             .open(path);
         let mut file = file.map_err(io_error)?;
         if resume {
@@ -413,7 +423,7 @@ mod tests {
         let path = dir.path().join("s");
         let resumed = |bytes: &[u8]| {
             std::fs::write(&path, bytes).unwrap();
-            Sink::open(&path, true, &header)
+            Sink::open(&path, true, &header, false)
         };
         for len in (0..complete.len()).step_by(7) {
             let mut sink = resumed(&complete[..len]).unwrap();
@@ -437,8 +447,8 @@ mod tests {
         assert_eq!(std::fs::read(&path).unwrap(), b"something else altogether");
         std::fs::write(&path, &complete).unwrap();
         let other = Begin { volume: "w".into(), ..header.clone() };
-        assert_eq!(Sink::open(&path, true, &other).err().unwrap().exit, exit::CONFLICT);
-        assert!(Sink::open(&path, false, &header).err().unwrap().fix.contains("--resume"));
+        assert_eq!(Sink::open(&path, true, &other, false).err().unwrap().exit, exit::CONFLICT);
+        assert!(Sink::open(&path, false, &header, false).err().unwrap().fix.contains("--resume"));
         assert!(std::fs::read(&path).unwrap() == complete);
     }
 

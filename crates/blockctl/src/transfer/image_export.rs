@@ -7,6 +7,7 @@ use super::image::{Reader, Source, receive};
 use super::{Cluster, interrupt};
 use crate::admin::LocalNode;
 use crate::change::check_creatable;
+use crate::commands::key::warn_of_plaintext;
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
 use crate::output::{Output, exact_size, now_ms};
@@ -66,7 +67,8 @@ impl ExportImage {
         let (name, to) = (&self.name, self.destination_name());
         let given = name.split_once('@').map(|(volume, snapshot)| SnapshotName::new(volume, snapshot));
         let given = given.map(|name| cluster.snapshot(&name)).transpose()?;
-        let size = given.as_ref().map_or_else(|| cluster.volume(name).map(|v| v.size), |s| Ok(s.size))?;
+        let volume = cluster.volume(name.split_once('@').map_or(name, |(volume, _)| volume))?;
+        let size = given.as_ref().map_or(volume.size, |snapshot| snapshot.size);
         let destination = self.destination(size)?;
         let to_stdout = matches!(destination, Destination::Stdout);
         let temporary =
@@ -84,6 +86,7 @@ impl ExportImage {
             }
             return Ok(change.preview());
         }
+        warn_of_plaintext(&volume, &to);
         interrupt::defer();
         let (size, data_bytes) = if let Some(snapshot) = given {
             self.write(&cluster, &snapshot, destination)?

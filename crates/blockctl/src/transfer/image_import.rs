@@ -5,6 +5,7 @@ use super::image_formats::{Format, Image, Server};
 use super::import::{QUEUE_DEPTH, drain};
 use super::{CONTROL_TIMEOUT, Cluster, interrupt, local_nbd_error};
 use crate::admin::LocalNode;
+use crate::commands::key::export_reminder;
 use crate::commands::volume::wait_for;
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
@@ -101,7 +102,8 @@ impl ImportImage {
         });
         let (size, data) = (exact_size(size), format_size(data_bytes));
         let text = format!("Imported {from} ({}) as volume {name} ({size}, {data} of data)", format.name());
-        Ok(Output::new("volume.import/1", json, text))
+        let reminder = export_reminder(&cluster.volume(name).unwrap_or_default());
+        Ok(Output::new("volume.import/1", json, text + &reminder))
     }
 
     fn source_name(&self) -> String {

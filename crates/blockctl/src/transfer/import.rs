@@ -9,6 +9,7 @@
 use super::input::ValidatedStream;
 use super::{CONTROL_TIMEOUT, Cluster, changed_ranges, interrupt, nbd_error, parse_snapshot_id};
 use crate::change::Change;
+use crate::commands::key::export_reminder;
 use crate::commands::volume::wait_for;
 use crate::context::Context;
 use crate::error::{CliError, INTERRUPTED, Result, exit};
@@ -40,7 +41,14 @@ const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// A session that is not reported as closing after this long is in use.
 const CLOSING_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub fn import(context: &Context, socket: &Path, file: &Path, volume: &str, copies: u32) -> Result<Output> {
+pub fn import(
+    context: &Context,
+    socket: &Path,
+    file: &Path,
+    volume: &str,
+    copies: u32,
+    encrypt: bool,
+) -> Result<Output> {
     interrupt::install()?;
     let stream = ValidatedStream::open(file)?;
     let Begin { from, to, size, .. } = &stream.header;
@@ -52,7 +60,7 @@ pub fn import(context: &Context, socket: &Path, file: &Path, volume: &str, copie
         ),
         Some(base) => format!("apply the changes from {} to {} to volume {volume}", base.name, to.name),
     };
-    let import = Import { cluster: Cluster::new(context, socket)?, stream: &stream, volume, copies };
+    let import = Import { cluster: Cluster::new(context, socket)?, stream: &stream, volume, copies, encrypt };
     if context.dry_run {
         return import.dry_run(&context.change(&action)?);
     }
@@ -62,7 +70,9 @@ pub fn import(context: &Context, socket: &Path, file: &Path, volume: &str, copie
     }
     let name = format!("{volume}@{}", to.name);
     let json = json!({"volume": volume, "snapshot": name, "id": to.id, "bytes": stream.ranges.bytes()});
-    Ok(Output::new("snapshot.import/1", json, format!("Imported snapshot {name}")))
+    let created = from.is_none().then(|| import.cluster.volume(volume).ok()).flatten();
+    let reminder = export_reminder(&created.unwrap_or_default());
+    Ok(Output::new("snapshot.import/1", json, format!("Imported snapshot {name}{reminder}")))
 }
 
 /// Wraps the error that stopped an import after it had begun to write.
@@ -80,6 +90,8 @@ struct Import<'a> {
     volume: &'a str,
     /// The number of replicas if the volume is created.
     copies: u32,
+    /// Whether the user has asked for an encrypted volume.
+    encrypt: bool,
 }
 
 impl Import<'_> {
@@ -98,7 +110,9 @@ impl Import<'_> {
     }
 
     fn volume_request(&self) -> v1::CreateVolumeRequest {
+        let properties = [("encryption".into(), "on".into())].into();
         v1::CreateVolumeRequest {
+            config: self.encrypt.then_some(v1::VolumeConfig { properties, ..Default::default() }),
             name: self.volume.into(),
             size: self.stream.header.size,
             chunk_bytes: 1 << self.stream.header.chunk_shift,
@@ -184,7 +198,11 @@ impl Import<'_> {
             None => return Err(wrong_base("it has none")),
         };
         let quota = volume.snapshot_quota.filter(|_| !volume.quota_manual_only);
-        if volume.size != *size {
+        if self.encrypt && volume.key.is_empty() {
+            Err(self
+                .mismatch("it is not encrypted")
+                .fix("import the full stream with --encrypt, or omit that option"))
+        } else if volume.size != *size {
             let cause =
                 format!("its size is {}, but the stream's is {}", exact_size(volume.size), exact_size(*size));
             Err(self.mismatch(cause).fix(format!("blockctl volume resize {name} --size {size}")))

@@ -11,12 +11,13 @@
 //! incomplete.
 
 use crate::change::check_creatable;
+use crate::commands::key;
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
 use crate::output::{Output, ago};
 use api::v1;
 use api::v1::backup_part::Part;
-use client::control::{LocalRpc, Rpc};
+use client::control::{Control, ControlError, LocalRpc, Rpc};
 use proto::text::format_size;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -24,7 +25,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -37,6 +38,10 @@ const TRAILER_BYTES: u64 = 12;
 const HEADER_BYTES_MAX: u64 = 4096;
 /// The time that a metad may take to load the state and become the leader.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(300);
+/// The error code with which metad refuses a request until the cluster has its feature level.
+const LEVEL_TOO_LOW: u32 = 1169;
+/// The time that a recovered cluster may take to get its feature level.
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The first line of a backup file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -246,12 +251,13 @@ impl Restore {
 ///
 /// Run this on a host whose metad has an empty state directory. Volumes and their snapshots are recovered.
 /// Snapshot names, policies, settings and users are not. The cluster gets a new certificate authority, so every
-/// host must then run `cluster join` with a new token.
+/// host must then run `cluster join` with a new token. Encrypted volumes need `--keys`, or a later `key import`.
 ///
 /// The cluster's previous metads must never be started again.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "cluster recover-from-drives --cluster 5f0c9a7e41d2486bb3e8d07c6a91f254",
+    "cluster recover-from-drives --cluster 5f0c9a7e41d2486bb3e8d07c6a91f254 --keys keys.json",
 ))]
 pub struct RecoverFromDrives {
     /// ID of the cluster. Find it as `cluster` in node.toml in any node's state directory, or with
@@ -267,10 +273,14 @@ pub struct RecoverFromDrives {
     /// Do not compare the ID with that of the node on this host. If the ID is wrong, no node will be able to join.
     #[arg(long)]
     offline: bool,
+    /// File that `key export` wrote, with the keys of the encrypted volumes. Put metad's key file in place first.
+    #[arg(long, value_name = "FILE")]
+    keys: Option<PathBuf>,
 }
 
 impl RecoverFromDrives {
     pub async fn run(self, context: &Context) -> Result<Output> {
+        let export = self.keys.as_deref().map(key::read_export).transpose()?;
         if !self.offline {
             confirm_cluster_id(context, &hex::encode(self.cluster))?;
         }
@@ -284,7 +294,34 @@ impl RecoverFromDrives {
             change.send_local(&socket, RESTORE_TIMEOUT, request, LocalRpc::recover_from_drives).await?;
         let next = "The certificate authority is new. On every host, including this one, run `blockctl cluster join` \
                     with a new token.";
-        Ok(restored.map_or_else(|| change.preview(), |restored| report(&restored, next)))
+        let Some(restored) = restored else { return Ok(change.preview()) };
+        let Some(export) = export else { return Ok(report(&restored, next)) };
+        let imported = import_keys(change.control(), export).await.map_err(|error| {
+            CliError::from(error)
+                .cause("the cluster was recovered without its keys, so do not repeat this command")
+                .fix(format!("correct that, and run `blockctl key import`. {next}"))
+        })?;
+        let mut output = report(&restored, &format!("{}\n{next}", key::imported_text(imported)));
+        output.json.insert("keys".into(), imported.keys.into());
+        Ok(output)
+    }
+}
+
+/// Imports keys into a cluster that has just been recovered, and gets its feature level only a moment later.
+async fn import_keys(
+    control: &Control,
+    export: v1::KeyExport,
+) -> std::result::Result<v1::KeysImported, ControlError> {
+    let (control, start) = (key::for_rewrapping(control), Instant::now());
+    loop {
+        match control.call(export.clone(), Rpc::import_keys).await {
+            Err(ControlError::Refused(detail))
+                if detail.code == LEVEL_TOO_LOW && start.elapsed() < LEVEL_TIMEOUT =>
+            {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+            result => return result,
+        }
     }
 }
 

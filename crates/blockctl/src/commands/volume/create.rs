@@ -2,6 +2,7 @@
 
 use super::show::fetch;
 use super::wait::wait_until_ready;
+use crate::commands::key::export_reminder;
 use crate::commands::snapshot::SEAL_TIMEOUT;
 use crate::context::Context;
 use crate::error::Result;
@@ -18,6 +19,9 @@ pub struct ConfigOptions {
     /// Class from which the volume gets its properties; see `class list` [default: that of its project, if any]
     #[arg(long, value_name = "NAME")]
     class: Option<String>,
+    /// Encrypt the volume, like `--set encryption=on`. The first time, run `key generate` before.
+    #[arg(long)]
+    encrypt: bool,
     /// Property that overrides the class and the project, such as pool=nvme or iops=3000. Repeat for each one.
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
     set: Vec<(String, String)>,
@@ -29,7 +33,9 @@ pub struct ConfigOptions {
 impl ConfigOptions {
     pub fn to_api(&self) -> Result<Option<v1::VolumeConfig>> {
         let class = self.class.clone().map(|class| ("class".to_owned(), class));
-        let properties = values::unique_keys(&Vec::from_iter(class.into_iter().chain(self.set.clone())))?;
+        let encryption = self.encrypt.then(|| ("encryption".to_owned(), "on".to_owned()));
+        let properties = class.into_iter().chain(encryption).chain(self.set.clone());
+        let properties = values::unique_keys(&Vec::from_iter(properties))?;
         let labels = self.label.iter().cloned().collect();
         Ok(Some(v1::VolumeConfig { properties, labels, remove_labels: Vec::new() }))
     }
@@ -73,6 +79,7 @@ impl ReplicaOptions {
 #[command(after_help = examples!(
     "volume create web --size 20GiB",
     "volume create scratch --size 1T --copies 2",
+    "volume create patients --size 100GiB --encrypt",
     "volume create lab/reads --size 500GiB --class standard --set iops=3000 --label app=bio",
 ))]
 pub struct Create {
@@ -121,19 +128,24 @@ impl Create {
         if !options.no_wait {
             wait_until_ready(change.control(), &name).await?;
         }
-        let v1::Volume { copies, copies_will_rise, .. } = fetch(change.control(), &name).await?;
-        let json =
-            json!({"name": name, "id": id, "size_bytes": size, "copies": copies, "ready": !options.no_wait});
+        let volume = fetch(change.control(), &name).await?;
+        let v1::Volume { copies, copies_will_rise, .. } = volume;
+        let json = json!({
+            "name": name, "id": id, "size_bytes": size, "copies": copies, "ready": !options.no_wait,
+            "encrypted": !volume.key.is_empty(),
+        });
         let rise =
             text_if(copies_will_rise, "\nIt gets up to 3 replicas automatically when more nodes have drives");
-        Ok(Output::new("volume.create/1", json, format!("Created {}{rise}", describe(Some(copies)))))
+        let text = format!("Created {}{rise}{}", describe(Some(copies)), export_reminder(&volume));
+        Ok(Output::new("volume.create/1", json, text))
     }
 }
 
 /// Create a writable copy-on-write clone of a snapshot or volume.
 ///
 /// No data is copied. The clone reads from its source until you overwrite the data or run `volume flatten`.
-/// It inherits the source's replication settings, unless you give `--copies`.
+/// It inherits the source's replication settings, unless you give `--copies`. A clone of an encrypted volume
+/// is always encrypted, with a key of its own.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("volume clone template@v1 web2", "volume clone web web-test --size 40GiB"))]
 #[command(group = clap::ArgGroup::new("replication").multiple(true).requires("copies")
@@ -186,8 +198,17 @@ impl CloneVolume {
         if !options.no_wait {
             wait_until_ready(change.control(), &name).await?;
         }
-        let json = json!({"name": name, "id": id, "source": source_name});
-        Ok(Output::new("volume.clone/1", json, format!("Created {volume}")))
+        let clone = fetch(change.control(), &name).await?;
+        let json = json!({"name": name, "id": id, "source": source_name, "encrypted": !clone.key.is_empty()});
+        let flatten = format!(
+            "\nThe data that it inherits is not encrypted until you run: blockctl volume flatten {name}"
+        );
+        let text = format!(
+            "Created {volume}{}{}",
+            export_reminder(&clone),
+            text_if(clone.inherits_plaintext, flatten)
+        );
+        Ok(Output::new("volume.clone/1", json, text))
     }
 }
 

@@ -20,6 +20,7 @@ const RANGES_SHOWN: usize = 10;
 #[command(after_help = examples!(
     "volume salvage --drives /dev/nvme0n1,/dev/nvme1n1",
     "volume salvage web web.raw --drives /dev/nvme0n1,/dev/nvme1n1",
+    "volume salvage patients patients.raw --drives /dev/nvme0n1 --keys keys-monday.json",
 ))]
 pub struct Salvage {
     /// Name of the volume, or a branch ID such as b12 from the listing.
@@ -37,6 +38,12 @@ pub struct Salvage {
     /// since [default: the size recorded on the drives]
     #[arg(long, requires = "volume", value_parser = parse_size)]
     size: Option<u64>,
+    /// For an encrypted volume, a file that `key export` wrote. The image is not encrypted.
+    #[arg(long, value_name = "FILE", requires = "volume")]
+    keys: Option<PathBuf>,
+    /// Key file with the wrapping key for `--keys` [default: /etc/blockd/keys.toml, or that of the cluster in `--dir`]
+    #[arg(long, value_name = "FILE", requires = "keys")]
+    key_file: Option<PathBuf>,
 }
 
 impl Salvage {
@@ -48,6 +55,11 @@ impl Salvage {
         }
         command.args(self.generation.map(|generation| format!("--generation={generation}")));
         command.args(self.size.map(|size| format!("--size={size}")));
+        if let Some(keys) = &self.keys {
+            let key_file = self.key_file.clone().or(context.dev_cluster()?.map(|cluster| cluster.key_file()));
+            command.arg("--keys").arg(keys);
+            command.arg("--key-file").arg(key_file.unwrap_or_else(|| keys::DEFAULT_FILE.into()));
+        }
         command.args(context.dry_run.then_some("--dry-run"));
         // Under another format, the program's messages become the cause of a structured error.
         let stderr = if context.format == Format::Table { Stdio::inherit() } else { Stdio::piped() };
@@ -83,6 +95,7 @@ impl Salvage {
 }
 
 fn format_listing(volumes: &[Value]) -> String {
+    let has_keys = volumes.iter().any(|volume| volume["key"].is_string());
     let rows = volumes.iter().map(|volume| {
         let text = |key: &str| volume[key].as_str().unwrap_or_default().to_owned();
         [
@@ -94,8 +107,12 @@ fn format_listing(volumes: &[Value]) -> String {
             text("retained_generations"),
             format!("{} of {}", volume["chunks_found"], volume["chunks"]),
         ]
+        .into_iter()
+        .chain(has_keys.then(|| text("key")))
     });
-    table(&["BRANCH", "NAME", "SIZE", "IS VOLUME", "PARENT", "GENERATIONS", "CHUNKS FOUND"], rows)
+    let mut header = vec!["BRANCH", "NAME", "SIZE", "IS VOLUME", "PARENT", "GENERATIONS", "CHUNKS FOUND"];
+    header.extend(has_keys.then_some("KEY"));
+    table(&header, rows)
 }
 
 fn format_copy(report: &Value, file: &Path) -> String {

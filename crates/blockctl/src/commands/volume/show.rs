@@ -42,6 +42,7 @@ impl List {
         let volumes = self.selection.volumes(context).await?;
         let names = NodeNames::fetch(&context.control()?).await?;
         let has_classes = volumes.iter().any(|volume| !volume.class.is_empty());
+        let has_encrypted = volumes.iter().any(|volume| volume.encrypted);
         let (mut rows, mut json) = (Vec::new(), Vec::new());
         for volume in volumes {
             let node = (volume.attached_node != 0).then(|| names.get(volume.attached_node));
@@ -49,18 +50,21 @@ impl List {
                 "name": volume.name, "id": volume.id, "branch": volume.branch, "size_bytes": volume.size,
                 "copies": volume.copies, "state": volume.state, "unhealthy_chunks": volume.unhealthy_chunks,
                 "attached": node, "used_bytes": volume.used, "class": class_json(&volume.class),
-                "labels": volume.labels,
+                "labels": volume.labels, "encrypted": volume.encrypted,
             }));
             let (size, copies) = (format_size(volume.size), volume.copies.to_string());
             let used = volume.used.map(format_size).unwrap_or_default();
-            let optional =
-                [has_classes.then_some(volume.class), self.labels.then(|| labels_text(&volume.labels))];
+            let optional = [
+                has_encrypted.then(|| if volume.encrypted { "yes" } else { "no" }.into()),
+                has_classes.then_some(volume.class),
+                self.labels.then(|| labels_text(&volume.labels)),
+            ];
             let row = [volume.name, size, used, copies, volume.state, node.unwrap_or_default()];
             rows.push(row.into_iter().chain(optional.into_iter().flatten()));
         }
         let mut header = vec!["NAME", "SIZE", "USED", "COPIES", "STATE", "ATTACHED"];
-        header
-            .extend([has_classes.then_some("CLASS"), self.labels.then_some("LABELS")].into_iter().flatten());
+        let optional = [(has_encrypted, "ENCRYPTED"), (has_classes, "CLASS"), (self.labels, "LABELS")];
+        header.extend(optional.into_iter().filter_map(|(is_shown, title)| is_shown.then_some(title)));
         let text = table(&header, rows);
         Ok(Output::new("volume.list/1", json!({"volumes": json}), text))
     }
@@ -188,6 +192,13 @@ fn replication_text(volume: &v1::Volume) -> String {
     )
 }
 
+/// The result is empty if the volume is not encrypted.
+fn encryption_text(volume: &v1::Volume) -> String {
+    let inherited =
+        text_if(volume.inherits_plaintext, ", but not the data in its parent (see volume flatten)");
+    text_if(!volume.key.is_empty(), format!("with key {}{inherited}", volume.key))
+}
+
 fn to_text(volume: &v1::Volume, names: &NodeNames) -> String {
     let v1::Volume { unhealthy_chunks: unhealthy, chunks, lowest_in_sync: lowest, copies, .. } = *volume;
     let health = format!(
@@ -224,6 +235,7 @@ fn to_text(volume: &v1::Volume, names: &NodeNames) -> String {
         ),
         ("Used", used_text(volume.used)),
         ("Replicas", replication_text(volume)),
+        ("Encrypted", encryption_text(volume)),
         ("Class", volume.class.clone()),
         ("Labels", labels_text(&volume.labels)),
         ("Pool", pool::placement_text(volume)),
@@ -303,6 +315,8 @@ fn to_json(volume: &v1::Volume, chunks: &[v1::Chunk], names: &NodeNames) -> Valu
         "min_in_force": volume.min_in_force, "inherited_copies": volume.inherited_copies,
         "copies_will_rise": volume.copies_will_rise, "pool": pool::placement_json(volume),
         "used_bytes": volume.used, "class": class_json(&volume.class), "labels": volume.labels,
+        "encrypted": !volume.key.is_empty(), "key": Some(&volume.key).filter(|key| !key.is_empty()),
+        "inherits_plaintext": volume.inherits_plaintext,
         "wait_when_degraded": volume.wait_when_degraded, "unhealthy_chunks": volume.unhealthy_chunks,
         "lowest_in_sync": volume.lowest_in_sync, "unhealthy_since_ms": volume.unhealthy_since_ms,
         "created_ms": volume.created_ms, "session": session, "migration": migration, "faults": faults,
