@@ -11,6 +11,7 @@ mod hosts;
 mod image;
 mod monitoring;
 mod package;
+mod vault;
 mod verify;
 
 use anyhow::{Result, ensure};
@@ -67,6 +68,11 @@ enum Task {
     /// As root on Debian, the command installs Prometheus, Chromium and fio with apt-get if they are missing. If
     /// BLOCKD_BIN_DIR is set, it tests the programs in that directory instead of building them.
     Monitoring(monitoring::Options),
+    /// Test encrypted volumes with a real Vault server
+    ///
+    /// Unless `vault` is on the PATH, the command installs it from conda-forge into target/vault, with micromamba,
+    /// mamba or conda. If BLOCKD_BIN_DIR is set, it tests the programs in that directory instead of building them.
+    Vault,
     /// Record the formats of the current version in tests/fixtures/releases, as part of making a release
     Fixtures,
     /// Measure performance and compare it with the project's targets
@@ -116,6 +122,7 @@ fn run(task: Task) -> Result<()> {
         Task::Hosts(options) => hosts::run(options),
         Task::Guests(options) => guests::run(options),
         Task::Monitoring(options) => monitoring::run(&options),
+        Task::Vault => vault::run(),
         Task::Fixtures => record_fixtures(),
         Task::Bench(benchmark) => benchmark.run(),
         Task::Fuzz(options) => fuzz::run(&options),

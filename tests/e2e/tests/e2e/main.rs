@@ -9,7 +9,8 @@
 //!
 //! The long tests are `#[ignore]`d. They use release binaries, run one at a time, and fail instead of being
 //! skipped if a prerequisite is missing. Their groups are `clients::`, `faults::`, `volumes::`, `operations::`,
-//! `simulator::` and `clean_room::`. `cargo xtask monitoring` runs those that need Prometheus or a browser.
+//! `simulator::` and `clean_room::`. `cargo xtask monitoring` runs those that need Prometheus or a browser, and
+//! `cargo xtask vault` the one that needs Vault.
 //!
 //! The default tests wait for conditions and never assert how long something took; `cargo xtask bench` does
 //! that. The `e2e` library documents the helpers and the environment variables.
@@ -17,6 +18,7 @@
 mod clean_room;
 mod clients;
 mod data_path;
+mod encryption;
 mod faults;
 mod monitoring;
 mod operations;
