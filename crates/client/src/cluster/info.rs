@@ -32,21 +32,24 @@ pub struct VolumeInfo {
     pub is_healthy: bool,
     /// Whether a guest has it attached.
     pub is_attached: bool,
+    /// Whether it is encrypted at rest.
+    pub is_encrypted: bool,
 }
 
 impl From<v1::VolumeSummary> for VolumeInfo {
     fn from(volume: v1::VolumeSummary) -> VolumeInfo {
+        let is_encrypted = volume.encrypted;
         let v1::VolumeSummary { name, size, used, copies, class, labels, state, attached_node, .. } = volume;
         let (class, labels) = (non_empty(class), labels.into_iter().collect());
         let (is_healthy, is_attached) = (state == "healthy", attached_node != 0);
-        VolumeInfo { name, size, used, copies, class, labels, is_healthy, is_attached }
+        VolumeInfo { name, size, used, copies, class, labels, is_healthy, is_attached, is_encrypted }
     }
 }
 
 impl From<v1::Volume> for VolumeInfo {
     fn from(volume: v1::Volume) -> VolumeInfo {
         let attached_node = guest_node(&volume).unwrap_or(0);
-        let v1::Volume { name, size, used, copies, class, labels, state, .. } = volume;
+        let v1::Volume { name, size, used, copies, class, labels, state, key, .. } = volume;
         v1::VolumeSummary {
             name,
             size,
@@ -56,6 +59,7 @@ impl From<v1::Volume> for VolumeInfo {
             labels,
             state,
             attached_node,
+            encrypted: !key.is_empty(),
             ..Default::default()
         }
         .into()

@@ -3,6 +3,7 @@
 mod definitions;
 mod error;
 mod info;
+mod keys;
 mod spec;
 mod watch;
 
@@ -38,7 +39,7 @@ const SEAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// # async fn example() -> client::Result<()> {
 /// let cluster = Cluster::connect().await?;
 /// let data = Volume::new("data").with_size(100 * GIB).with_iops(3000).with_throughput(125 * MB);
-/// cluster.create_volume(data.with_label("app", "shop")).await?;
+/// cluster.create_volume(data.with_encryption(true).with_label("app", "shop")).await?;
 /// for volume in cluster.list_volumes(Some("app=shop")).await? {
 ///     cluster.create_snapshot(&volume.name, "monday").await?;
 /// }
@@ -109,7 +110,8 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the name is [taken](Error::is_conflict), the size is missing, a value is invalid, a quota would be
-    /// exceeded, or the pool has too few nodes. After [`Error::NotReady`], the volume exists.
+    /// exceeded, the pool has too few nodes, or the volume is to be encrypted and the wrapping key is unavailable. After
+    /// [`Error::NotReady`], the volume exists.
     pub async fn create_volume(&self, volume: Volume) -> Result<VolumeInfo> {
         let request = v1::CreateVolumeRequest {
             name: volume.name.clone(),
@@ -165,8 +167,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Fails if the volume is not found or a value is invalid, and like [`Cluster::resize_volume`]. The pool and the
-    /// snapshot policy are refused, because they apply only to a new volume.
+    /// Fails if the volume is not found or a value is invalid, and like [`Cluster::resize_volume`]. The pool,
+    /// encryption and the snapshot policy are refused, because they apply only to a new volume.
     pub async fn update_volume(&self, volume: Volume) -> Result<VolumeInfo> {
         let request = v1::SetVolumeRequest {
             name: volume.name.clone(),
@@ -298,6 +300,9 @@ impl Cluster {
     /// The new volume is a clone, so no data is copied, and the snapshot must stay until the volume is
     /// [flattened](Cluster::flatten_volume). It may be larger than the snapshot, and have other limits. Within one
     /// project, it is configured like the original unless `volume` says otherwise.
+    ///
+    /// If the original is encrypted, so is the new volume, under a key of its own. An encrypted volume that is restored
+    /// from an unencrypted one still reads unencrypted blocks until it is flattened.
     ///
     /// ```no_run
     /// # use client::{GIB, MB, Volume};

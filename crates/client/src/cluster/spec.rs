@@ -16,12 +16,12 @@ macro_rules! property_methods {
             self
         }
 
-        /// Limits the reads and writes per second of a volume. The minimum is 10.
+        /// Limits the reads and writes per second of a volume. The minimum is 100.
         pub fn with_iops(self, iops: u64) -> Self {
             self.with_property("iops", iops)
         }
 
-        /// Limits the bytes that a volume reads and writes per second. The minimum is one megabyte.
+        /// Limits the bytes that a volume reads and writes per second. The minimum is five megabytes.
         pub fn with_throughput(self, bytes_per_second: u64) -> Self {
             self.with_property("throughput", bytes_per_second)
         }
@@ -39,6 +39,12 @@ macro_rules! property_methods {
         /// Sets the pool of a new volume.
         pub fn with_pool(self, pool: &str) -> Self {
             self.with_property("pool", pool)
+        }
+
+        /// Sets whether a new volume is encrypted at rest, which needs a key file on the metad hosts. metad refuses
+        /// `false` for a clone of an encrypted volume, and in a project that requires encryption.
+        pub fn with_encryption(self, is_encrypted: bool) -> Self {
+            self.with_property("encryption", if is_encrypted { "on" } else { "off" })
         }
 
         /// Sets the snapshot policy that is attached to a new volume.
@@ -61,6 +67,7 @@ macro_rules! property_methods {
 ///     .with_iops(3000)
 ///     .with_throughput(125 * MB)
 ///     .with_copies(3)
+///     .with_encryption(true)
 ///     .with_label("app", "align");
 /// assert_eq!(volume.name(), "genomics/reads");
 /// ```
@@ -166,6 +173,11 @@ impl Project {
     /// Limits the number of snapshots of each volume.
     pub fn with_max_snapshots(self, snapshots: u32) -> Project {
         self.with_property("max_snapshots", snapshots)
+    }
+
+    /// Encrypts all new volumes, and refuses unencrypted ones. The project must not have any yet.
+    pub fn with_required_encryption(self) -> Project {
+        self.with_property("encryption", "required")
     }
 
     /// Sets the class of the new volumes that name none.

@@ -8,8 +8,9 @@ mod projects;
 mod quick_start;
 
 use anyhow::{Result, anyhow, ensure};
-use client::{Destination, GIB, Volume};
+use client::{Destination, GIB, MIB, Project, Volume};
 use e2e::{Cluster, Host, Json, Run, eventually};
+use std::process::Command;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -40,8 +41,17 @@ pools:
     drives: ['n1:DRIVE']
 ";
 
+/// Is set when the test runs as its own child process. `Cluster::connect` reads the environment, which a process with
+/// several threads cannot change safely.
+const CHILD: &str = "BLOCKD_TEST_CONNECT";
+
 #[test]
 fn a_file_and_the_rust_client_manage_a_cluster() -> Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    if std::env::var_os(CHILD).is_some() {
+        println!("{:?}", runtime.block_on(async { client::Cluster::connect().await?.volume("tmp").await })?);
+        return Ok(());
+    }
     let cluster = Host::shared()?.cluster(3).start()?;
     let drive = cluster.dir().join("n1-fast").display().to_string();
     std::fs::File::create(&drive)?.set_len(256 << 20)?;
@@ -53,9 +63,13 @@ fn a_file_and_the_rust_client_manage_a_cluster() -> Result<()> {
     let file = FILE.replace("DRIVE", &drive);
     apply_and_change(&cluster, &file)?;
     export_and_reproduce(&cluster, &drive)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     // The client waits for jobs and events without a limit.
     runtime.block_on(async { timeout(Duration::from_secs(300), use_the_client(&cluster)).await })??;
+    runtime.block_on(use_keys_from_another_host(&cluster))?;
+    let mut child = Command::new(std::env::current_exe()?);
+    child.words("--nocapture a_file_and_the_rust_client_manage_a_cluster").env(CHILD, "1");
+    let output = child.env("BLOCKD_CONFIG", cluster.path("ann/blockctl.toml")).run()?;
+    assert!(output.contains("name: \"tmp\""), "{output}");
     cluster.destroy()
 }
 
@@ -168,5 +182,38 @@ async fn use_the_client(cluster: &Cluster) -> Result<()> {
     client.wait_for_job(client.flatten_volume("restored").await?).await?;
     client.delete_snapshot("example@first").await?;
     assert_eq!(client.list_snapshots("example").await?, []);
+    Ok(())
+}
+
+async fn use_keys_from_another_host(cluster: &Cluster) -> Result<()> {
+    cluster.ctl("user create ann --output ann")?;
+    cluster.ctl("key generate")?;
+    let client = client::Cluster::connect_with_config(cluster.path("ann/blockctl.toml")).await?;
+    let volume = |name: &str| Volume::new(name).with_size(MIB);
+    assert!(client.create_volume(volume("records").with_encryption(true)).await?.is_encrypted);
+
+    client.create_project(Project::new("clinic").with_quota(GIB)).await?;
+    client.update_project(Project::new("clinic").with_required_encryption()).await?;
+    client.create_volume(volume("clinic/scans")).await?;
+    let plain = client.create_volume(volume("clinic/plain").with_encryption(false)).await;
+    assert_eq!(plain.expect_err("it is required").refusal().map(|refusal| refusal.code), Some(2804));
+    let clinic = client.list_projects().await?.remove(0);
+    assert_eq!((&*clinic.name, clinic.volumes, clinic.provisioned), ("clinic", 1, MIB));
+    assert_eq!([&clinic.properties["quota"], &clinic.properties["encryption"]], ["1GiB", "required"]);
+    let classes = client.list_classes().await?;
+    assert!(classes.iter().any(|class| class.name == "gold" && class.properties["iops"] == "20000"));
+    let encrypted = client.list_volumes(None).await?.into_iter().filter(|volume| volume.is_encrypted);
+    let mut names = Vec::from_iter(encrypted.map(|volume| volume.name));
+    names.sort();
+    assert_eq!(names, ["clinic/scans", "records"]);
+
+    let (old, export) = (client.list_keys().await?.keys.remove(0), client.export_keys().await?);
+    assert!(export.contains(&old.id), "{export}");
+    cluster.ctl("key generate")?;
+    let rotated = client.rotate_keys().await?;
+    assert_eq!((rotated.rewrapped, rotated.replaced), (2, vec![old.wrapping_key]));
+    let imported = client.import_keys(&export).await?;
+    assert_eq!((imported.keys, imported.added), (2, 0));
+    assert_eq!(client.list_keys().await?.keys[0].wrapping_key, rotated.wrapping_key);
     Ok(())
 }
