@@ -41,6 +41,8 @@ pub struct Parameters {
     pub copies: Option<u32>,
     pub min_in_sync: Option<u32>,
     pub write_through: bool,
+    /// Whether the volume must be encrypted. Otherwise its class, its project or its source decides.
+    pub encrypted: bool,
     /// Whether pods may run only on nodes with a replica.
     pub locality_required: bool,
     pub mkfs_options: Option<String>,
@@ -59,6 +61,7 @@ impl Parameters {
                 let count = value.parse().ok().filter(|count| (1..=COPIES_MAX.into()).contains(count));
                 count.ok_or_else(|| invalid(&format!("a number from 1 to {COPIES_MAX}")))
             };
+            let flag = || value.parse::<bool>().map_err(|_| invalid("true or false"));
             let name = |max: usize| match names::is_valid(value) && value.len() <= max {
                 true => Ok(Some(value.clone())),
                 false => Err(invalid(&format!("a name of at most {max} characters"))),
@@ -69,9 +72,8 @@ impl Parameters {
                 ("snapshotPolicy", _) => parsed.snapshot_policy = name(NAME_MAX)?,
                 ("copies", _) => parsed.copies = Some(count()?),
                 ("minInSync", _) => parsed.min_in_sync = Some(count()?),
-                ("writeThrough", _) => {
-                    parsed.write_through = value.parse().map_err(|_| invalid("true or false"))?
-                }
+                ("writeThrough", _) => parsed.write_through = flag()?,
+                ("encrypted", _) => parsed.encrypted = flag()?,
                 ("locality", "preferred") => {}
                 ("locality", "required") => parsed.locality_required = true,
                 ("locality", _) => return Err(invalid("preferred or required")),
@@ -79,8 +81,8 @@ impl Parameters {
                 _ => {
                     return Err(Status::invalid_argument(format!(
                         "the parameter {key} is unknown; the known parameters are copies, minInSync, \
-                         writeThrough, locality, {MKFS_OPTIONS_KEY}, class, {PROJECT_KEY}, snapshotPolicy and \
-                         {KUBERNETES_PREFIX}*"
+                         writeThrough, encrypted, locality, {MKFS_OPTIONS_KEY}, class, {PROJECT_KEY}, \
+                         snapshotPolicy and {KUBERNETES_PREFIX}*"
                     )));
                 }
             }
@@ -93,7 +95,10 @@ impl Parameters {
         // Without a class, a clone would take the class and the limits of its source. In a project it must, because
         // `none` would override the project's class.
         let class = self.class.clone().or_else(|| self.project.is_none().then(|| "none".into()));
-        let own = [("class", class), ("snapshot_policy", self.snapshot_policy.clone())];
+        // `off` would override the class and the project, and metad would refuse it for an encrypted source.
+        let encryption = self.encrypted.then(|| "on".into());
+        let own =
+            [("class", class), ("snapshot_policy", self.snapshot_policy.clone()), ("encryption", encryption)];
         let own = own.into_iter().filter_map(|(key, value)| Some((key.into(), value?)));
         meta::VolumeConfig { properties: own.chain(mutable.clone()).collect(), ..Default::default() }
     }
@@ -132,6 +137,8 @@ impl Parameters {
             Some(format!("project is {}", project_of(&volume.name).unwrap_or("not set")))
         } else if self.class.as_ref().is_some_and(|wanted| wanted != class) {
             Some(format!("class is {class}"))
+        } else if self.encrypted && volume.key.is_empty() {
+            Some("it is not encrypted".into())
         } else if self.copies.is_some_and(|copies| copies != volume.copies) {
             Some(format!("copies is {}", volume.copies))
         } else if self.min_in_sync.is_some_and(|minimum| minimum != volume.min_in_sync) {
@@ -197,6 +204,7 @@ mod tests {
         let parse = |key: &str, value: &str| Parameters::parse(&[(key.into(), value.into())].into());
         assert!(parse("replicas", "2").unwrap_err().message().contains("copies, minInSync"));
         assert!(parse("copies", "0").unwrap_err().message().contains("from 1 to 5"));
+        assert!(parse("encrypted", "yes").unwrap_err().message().contains("true or false"));
         assert!(parse("locality", "strict").unwrap_err().message().contains("preferred or required"));
         assert!(parse("project", "../lab").unwrap_err().message().contains("a name of at most 64"));
         assert!(parse("csi.storage.k8s.io/pvc/name", "data").is_ok());

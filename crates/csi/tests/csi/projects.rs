@@ -1,4 +1,5 @@
-//! Classes, projects and volume attributes. The checks use the cluster of `objects.rs`, and leave no volumes.
+//! Classes, projects, volume attributes and encryption. The checks use the cluster of `objects.rs`, and leave no
+//! volumes.
 
 use crate::harness::{Plugin, Worker};
 use crate::requests::{self, Claim, list_snapshots, list_volumes};
@@ -45,6 +46,7 @@ pub fn check(cluster: &Cluster, controller: &Plugin, worker: &Worker) -> Result<
     classes_and_attributes(cluster, controller).context("classes")?;
     the_credential_sets_only_limits(cluster).context("credential")?;
     quotas(cluster, controller, worker).context("quotas")?;
+    encryption(cluster, controller, worker).context("encryption")?;
     for id in list_volumes(controller)? {
         controller.call(block(&id).delete())?;
     }
@@ -133,6 +135,32 @@ fn quotas(cluster: &Cluster, controller: &Plugin, worker: &Worker) -> Result<()>
     controller.call(block("outside").restore(&snapshot, 16))?;
     let pod = block("outside").on(worker)?.start(controller)?;
     assert_eq!(pod.read()?, 7);
+    pod.stop(controller)?;
+    controller.call(requests::delete_snapshot(&snapshot)).map(drop)
+}
+
+fn encryption(cluster: &Cluster, controller: &Plugin, worker: &Worker) -> Result<()> {
+    let encrypted = |request| with("encrypted=true", request);
+    cluster.ctl("key generate")?;
+    let request = encrypted(block("secret").create(8));
+    assert_eq!(controller.call(request.clone())?, controller.call(request)?);
+    controller.refuses(encrypted(block("v").create(8)), Code::AlreadyExists, "it is not encrypted")?;
+    let pod = block("secret").on(worker)?.start(controller)?;
+    pod.write(9)?;
+    pod.stop(controller)?;
+
+    let snapshot =
+        controller.call(requests::create_snapshot("s", "secret"))?.snapshot.context("no snapshot")?;
+    for request in [
+        block("restored").restore(&snapshot, 8),
+        with("encrypted=false", block("copy").copy("secret")),
+        encrypted(block("converted").copy("v")),
+    ] {
+        assert_eq!(controller.call(request.clone())?, controller.call(request.clone())?);
+        assert_properties(cluster, &request.name, "encryption=on")?;
+    }
+    let pod = block("restored").on(worker)?.start(controller)?;
+    assert_eq!(pod.read()?, 9);
     pod.stop(controller)?;
     controller.call(requests::delete_snapshot(&snapshot)).map(drop)
 }
