@@ -89,6 +89,28 @@ subtest 'the quota is the size of the storage' => sub {
     cmp_ok($available, '<=', $capacity, 'no more is available than the drives hold');
 };
 
+subtest 'new disks, linked clones and imports are encrypted' => sub {
+    my $encryption = sub($volname) {
+        return ctl("volume get team/$volname")->{properties}->{encryption}->{value};
+    };
+    ok($PLUGIN->options()->{'blockd-encrypt'} && $PLUGIN->properties()->{'blockd-encrypt'});
+    delete local $SCFG->{'blockd-class'};
+    local $SCFG->{'blockd-encrypt'} = 1;
+    is($encryption->(alloc(704)), 'on', 'a new disk');
+    my $clone = $PLUGIN->clone_image($SCFG, $STORE, 'base-700-disk-0', 705);
+    is($encryption->($clone), 'on', 'a clone of an unencrypted template');
+    open(my $in, '<', "$WORK_DIR/stream") or die "cannot open the stream: $!\n";
+    $PLUGIN->volume_import($SCFG, $STORE, $in, 'vm-706-disk-0', 'raw+size', undef, undef, 0, 0);
+    is($encryption->('vm-706-disk-0'), 'on', 'an import');
+    ok(io(path($_), 'read -P 7 4M 4k'), "$_ has the data") for $clone, 'vm-706-disk-0';
+
+    $SCFG->{'blockd-encrypt'} = 0;
+    my $base = $PLUGIN->create_base($STORE, $SCFG, 'vm-704-disk-0');
+    $clone = $PLUGIN->clone_image($SCFG, $STORE, $base, 707);
+    is($encryption->($clone), 'on', 'a clone of an encrypted template, without the option');
+    is($encryption->(alloc(708)), 'off', 'a new disk without the option');
+};
+
 subtest 'a kernel device' => sub {
     plan(skip_all => 'mapping needs root') if $> != 0;
     my $device = $PLUGIN->map_volume($STORE, $SCFG, 'vm-702-disk-0');

@@ -12,6 +12,7 @@ fn storage_plugin_passes_its_tests() -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         prerequisites::skip("the plugin's kernel devices need root")?;
     }
+    cluster.ctl("key generate")?;
     cluster.with_proxmox_plugin("prove").words("--verbose --merge t").run()?;
     cluster.destroy()
 }

@@ -127,9 +127,14 @@ my sub size_option($bytes) {
     return sprintf('--size=%d', max(MIN_VOLUME_BYTES, ceil($bytes / SECTOR_BYTES) * SECTOR_BYTES));
 }
 
+# Without the option, the class, the project or the source of a clone decides.
+my sub encryption_option($scfg) {
+    return $scfg->{'blockd-encrypt'} ? '--set=encryption=on' : ();
+}
+
 my sub volume_options($scfg) {
-    return map { "--$_=" . $scfg->{"blockd-$_"} }
-        grep { defined($scfg->{"blockd-$_"}) } qw(class copies);
+    my @given = grep { defined($scfg->{"blockd-$_"}) } qw(class copies);
+    return ((map { "--$_=" . $scfg->{"blockd-$_"} } @given), encryption_option($scfg));
 }
 
 # Configuration
@@ -172,6 +177,13 @@ sub properties(@) {
             minimum => 1,
             maximum => 5,
         },
+        'blockd-encrypt' => {
+            title => 'Encrypt',
+            description => 'Encrypt new volumes, even if their class or project does not. The'
+                . ' blockd cluster needs a key file.',
+            type => 'boolean',
+            default => 0,
+        },
         'blockd-kernel' => {
             title => 'Kernel Block Devices',
             description => "Give VMs kernel block devices instead of using QEMU's NBD client.",
@@ -198,7 +210,8 @@ sub properties(@) {
 }
 
 sub options(@) {
-    my @optional = qw(nodes disable shared content bwlimit blockd-class blockd-copies blockd-kernel);
+    my @optional = qw(nodes disable shared content bwlimit);
+    push @optional, map { "blockd-$_" } qw(class copies encrypt kernel);
     return {
         (map { $_ => { optional => 1 } } @optional),
         (map { $_ => { optional => 1, fixed => 1 } } qw(blockd-prefix blockd-project)),
@@ -388,7 +401,8 @@ sub clone_image($class, $scfg, $storeid, $volname, $vmid, $snapname = undef, @) 
         . " fix: create a full clone\n"
         if $source !~ /\@/;
     # Without a class, a clone is configured like its source.
-    my @options = defined($scfg->{'blockd-class'}) ? volume_options($scfg) : ();
+    my @options =
+        defined($scfg->{'blockd-class'}) ? volume_options($scfg) : encryption_option($scfg);
     my $command = sub($name) { ("clone $source", [qw(volume clone), $source, $name, @options]) };
     return create_named($storeid, $scfg, $vmid, undef, $command);
 }
