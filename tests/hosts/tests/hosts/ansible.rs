@@ -4,9 +4,11 @@ use crate::guest::Guest;
 use crate::{boot, read, serial, wait_for_cluster, with_logs, write};
 use anyhow::{Result, ensure};
 use e2e::binaries::workspace_root;
-use e2e::{Json, Run, eventually};
+use e2e::{Json, Outcome, Run, eventually};
 use hosts::{Ansible, Host, Lab, ansible_program};
 use serde_json::{Map, Value, json};
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::Duration;
 
@@ -35,6 +37,55 @@ fn ansible_lint_reports_nothing() -> Result<()> {
     let mut lint = Command::new(lint);
     lint.env("PATH", path).env("ANSIBLE_HOME", scratch.path().join(".ansible")).env("LC_ALL", "C.UTF-8");
     lint.current_dir(&scratch).stdin(std::process::Stdio::null()).arg("--strict").run().map(drop)
+}
+
+#[test]
+#[ignore = "downloads Ansible"]
+fn keys_are_installed_secretly_and_never_taken_away() -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let path = |name: &str| scratch.path().join(name);
+    fs::create_dir_all(path("ansible_collections/blockd"))?;
+    std::os::unix::fs::symlink(
+        workspace_root().join("deploy/ansible"),
+        path("ansible_collections/blockd/cluster"),
+    )?;
+    let variables = json!({
+        "blockd_node_key_file": path("new.toml"), "blockd_node_vault_token": "hvs.c0ffee",
+        "blockd_node_config_dir": path("etc"),
+    });
+    fs::write(path("variables.json"), variables.to_string())?;
+    let install = |text: &str, options: &str| -> Result<Outcome> {
+        fs::write(path("new.toml"), text)?;
+        let mut ansible = Command::new(ansible_program("ansible")?);
+        ansible.env("ANSIBLE_HOME", scratch.path()).env("ANSIBLE_COLLECTIONS_PATH", scratch.path());
+        ansible.current_dir(&scratch).env("LC_ALL", "C.UTF-8").stdin(std::process::Stdio::null());
+        ansible.words("localhost -vvv --diff -e @variables.json -m import_role").words(options);
+        let outcome = ansible.args(["-a", "name=blockd.cluster.blockd_node tasks_from=keys"]).outcome()?;
+        ensure!(!(outcome.text() + &outcome.stderr).contains("c0ffee"), "a secret was printed: {outcome}");
+        Ok(outcome)
+    };
+    let changes = |text: &str, options: &str| {
+        anyhow::Ok(install(text, options)?.success()?.text().contains("| CHANGED"))
+    };
+
+    let local = format!("[[key]]\nsecret = '{}'\n", "c0ffee00".repeat(8));
+    let vault = "[[key]]\nvault = 'https://vault:8200'\nname = 'blockd'\ntoken_file = 'vault-token'\n";
+    let both = format!("{local}{vault}");
+    ensure!(changes(&local, "--check")? && !path("etc").exists());
+    ensure!(changes(&local, "")? && changes(&both, "")? && !changes(&both, "")?);
+    for (text, reason) in [
+        (vault, "lacks key number 1"),
+        (&both.replace("vault:8200", "other:8200"), "lacks key number 2"),
+        (&format!("{both}c0ffee"), "is not a valid key file"),
+    ] {
+        let outcome = install(text, "")?;
+        ensure!(!outcome.status.success() && outcome.text().contains(reason), "{outcome}");
+    }
+    for (name, text) in [("etc/keys.toml", &*both), ("etc/vault-token", "hvs.c0ffee")] {
+        assert_eq!(fs::read_to_string(path(name))?, text);
+        assert_eq!(fs::metadata(path(name))?.permissions().mode() & 0o777, 0o600);
+    }
+    Ok(())
 }
 
 #[test]

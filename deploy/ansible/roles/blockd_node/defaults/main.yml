@@ -8,3 +8,5 @@ blockd_node_witness: false
 blockd_node_drives: []
 blockd_node_overwrite_serials: []
 blockd_node_may_create_cluster: true
+blockd_node_key_file: ""
+blockd_node_vault_token: ""

@@ -40,3 +40,12 @@ argument_specs:
         description: Create the cluster if no host of the group is a member. The playbook add_node turns this off.
         type: bool
         default: true
+      blockd_node_key_file:
+        description: Path of the key file for encrypted volumes on the controller. ansible-vault may have encrypted it.
+        type: str
+        default: ""
+      blockd_node_vault_token:
+        description: Token for the Vault or OpenBao server that the key file names. It is written to /etc/blockd/vault-token.
+        type: str
+        default: ""
+        no_log: true

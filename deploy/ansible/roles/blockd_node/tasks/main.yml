@@ -14,6 +14,11 @@
 - name: Find out whether the host is a member
   ansible.builtin.import_tasks: examine.yml
 
+# Every host runs a metad, which may become the leader as soon as it has joined.
+- name: Install the wrapping keys
+  ansible.builtin.import_tasks: keys.yml
+  when: blockd_node_key_file | length > 0 or blockd_node_vault_token | length > 0
+
 - name: Create the cluster if there is none
   when: blockd_node_members | length == 0
   any_errors_fatal: true

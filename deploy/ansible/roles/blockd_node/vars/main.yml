@@ -8,3 +8,4 @@ blockd_node_members: >-
      | map(attribute='inventory_hostname') | list }}
 # The host that issues the tokens, and that creates the cluster if there is none.
 blockd_node_sponsor: "{{ (blockd_node_members + groups['blockd']) | first }}"
+blockd_node_config_dir: /etc/blockd
