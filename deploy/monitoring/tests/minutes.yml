@@ -102,6 +102,26 @@ tests:
               description: Run `blockctl cluster status` and `blockctl explain REPLICA_DIFFERS`.
               runbook_url: docs/guides/runbook.md#blockdhealtherror
 
+  - name: the keys of encrypted volumes are unavailable or missing
+    interval: 1m
+    input_series:
+      - {series: 'blockd_cluster_health_checks{cluster="a", code="KEYS_UNAVAILABLE", severity="error"}', values: 1x5}
+      - {series: 'blockd_cluster_health_checks{cluster="b", code="KEY_MISSING", severity="error"}', values: 1x5}
+    alert_rule_test:
+      - alertname: BlockdHealthError
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: a, code: KEYS_UNAVAILABLE}
+            exp_annotations:
+              summary: Cluster a reports the error KEYS_UNAVAILABLE
+              description: Run `blockctl cluster status` and `blockctl explain KEYS_UNAVAILABLE`.
+              runbook_url: docs/guides/runbook.md#blockdhealtherror
+          - exp_labels: {severity: critical, cluster: b, code: KEY_MISSING}
+            exp_annotations:
+              summary: Cluster b reports the error KEY_MISSING
+              description: Run `blockctl cluster status` and `blockctl explain KEY_MISSING`.
+              runbook_url: docs/guides/runbook.md#blockdhealtherror
+
   - name: data is unavailable, not merely degraded
     interval: 1m
     input_series:
