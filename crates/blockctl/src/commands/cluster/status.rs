@@ -20,14 +20,22 @@ pub async fn run(context: &Context, watch: bool) -> Result<Output> {
 
 async fn fetch(control: &Control) -> Result<Output> {
     let status = control.call(v1::StatusRequest {}, Rpc::status).await?;
-    let sample = tokio::time::timeout(SAMPLE_TIMEOUT, control.call(v1::SampleRequest {}, Rpc::sample)).await;
-    let capacity = sample.ok().and_then(|sample| sample.ok()?.capacity);
+    let capacity = tokio::time::timeout(SAMPLE_TIMEOUT, fetch_capacity(control)).await.ok().flatten();
     let (metad, capacity) = (status.metad.clone().unwrap_or_default(), capacity.as_ref());
     Ok(Output::new(
         "cluster.status/1",
         to_json(&status, &metad, capacity),
         to_text(&status, &metad, capacity),
     ))
+}
+
+/// Returns `None` for the members of a project, whose request for a sample would be a denial in the audit log.
+async fn fetch_capacity(control: &Control) -> Option<v1::CapacitySummary> {
+    // Only a certificate can confine the caller. metad describes its key file to exactly the roles that may have samples.
+    if control.tls().is_some() {
+        control.call(v1::MetadRequest::default(), Rpc::metad).await.ok()?.keys?;
+    }
+    control.call(v1::SampleRequest {}, Rpc::sample).await.ok()?.capacity
 }
 
 fn health_name(health: v1::Health) -> &'static str {

@@ -61,6 +61,7 @@ fn check_commands(cluster: &Cluster) -> Result<()> {
     // A cluster of one node always has a warning.
     assert_ne!(cluster.command("--format json cluster status").outcome()?.json()?["checks"], json!([]));
     assert_eq!(as_user(cluster, "eve", "--format json cluster status")?.json()?["checks"], json!([]));
+    eventually(60, || as_user(cluster, "ann", "--format json cluster status")?.json()?.uint("usable_bytes"))?;
     let text = as_user(cluster, "bob", "snapshot delete lab/db@s")?.error_code("E1408")?.text();
     ensure!(!text.contains(SECRET), "{text}");
     for command in [
@@ -135,6 +136,7 @@ fn check_audit(cluster: &Cluster) -> Result<()> {
         ("--caller node/n1 --action AttachVolume --object lab/db", 1),
         ("--caller token/ci --action CreateVolume --object lab/web --result ok", 1),
         ("--caller token/ci --result denied", 14),
+        ("--caller user/eve --action Sample", 0),
     ] {
         eventually(60, || {
             let addresses = cluster.json(&format!("audit list {filter}"))?.strings("records", "address")?;
