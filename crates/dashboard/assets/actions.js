@@ -48,6 +48,10 @@ export async function createVolume() {
     ['2', '2'],
     ['1', '1 (no redundancy)'],
   ];
+  const encryption = [
+    ['', 'Default (off, or as the class or project says)'],
+    ['on', 'On'],
+  ];
   openDialog({
     title: 'Create volume',
     text: 'A volume takes space only for the data that is written to it.',
@@ -56,6 +60,7 @@ export async function createVolume() {
       sizeField('Size', 32 * UNITS.GiB),
       field('Copies', select('copies', copies, '')),
       field('Class', select('class', names, '')),
+      field('Encryption', select('encryption', encryption, ''), 'It cannot be changed later.'),
     ],
     submit: 'Create',
     async run(values) {
@@ -63,7 +68,7 @@ export async function createVolume() {
         name: values.name,
         size_bytes: sizeOf(values),
         copies: Number(values.copies) || null,
-        properties: values.class ? { class: values.class } : {},
+        properties: { class: values.class || undefined, encryption: values.encryption || undefined },
       });
       showVolume(values.name);
       return `Created volume ${values.name}`;

@@ -17,6 +17,7 @@ const ICONS = {
   ok: 'M5 12.5l4.5 4.5L19 7.5',
   warn: 'M12 4L2.5 20h19zM12 10v4.5M12 17.2v.1',
   error: 'M8.5 3h7L21 8.5v7L15.5 21h-7L3 15.5v-7zM12 7.5V13M12 16.4v.1',
+  lock: 'M5 11h14v9H5zM8 11V8a4 4 0 0 1 8 0v3',
   plus: 'M12 5v14M5 12h14',
   search: 'M17 10.5a6.5 6.5 0 1 1-13 0 6.5 6.5 0 0 1 13 0M15.5 15.5L20 20',
   theme: 'M20 14.5A8.5 8.5 0 0 1 9.5 4 8.5 8.5 0 1 0 20 14.5',
@@ -36,6 +37,7 @@ const TONES = {
 
 export const tone = (status) => Object.keys(TONES).find((key) => TONES[key].includes(status)) ?? 'neutral';
 export const badge = (status) => h('span.badge', { class: tone(status) }, format.sentence(status));
+export const lock = () => h('span.lock', { role: 'img', 'aria-label': 'Encrypted', title: 'Encrypted' }, icon('lock'));
 export const muted = (...content) => h('span.muted', content);
 export const time = (ms) => h('time', { title: format.timestamp(ms) }, format.ago(ms));
 export const nodeLink = (name) => h('a', { href: path`#/nodes/${name}` }, name);

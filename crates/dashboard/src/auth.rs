@@ -60,6 +60,9 @@ impl Credential {
     }
 }
 
+/// The extractor with which a handler receives its [`Caller`].
+pub type By = axum::Extension<Caller>;
+
 /// An authenticated client. Handlers of routes that are not public receive it as an extension.
 #[derive(Clone, Debug)]
 pub struct Caller {

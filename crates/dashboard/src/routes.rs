@@ -4,7 +4,7 @@
 use crate::app::App;
 use crate::auth::{Permission, guard};
 use crate::error::Error;
-use crate::v1::{actions, audit, catalog, cluster, history, login, pools, stream, volumes};
+use crate::v1::{actions, audit, catalog, cluster, history, keys, login, pools, stream, volumes};
 use crate::{assets, prometheus};
 use axum::middleware::from_fn_with_state;
 use axum::routing::{MethodRouter, delete, get, patch, post, put};
@@ -74,6 +74,7 @@ routes! {
     Read   get    "/api/v1/classes"                              catalog::list_classes;
     Read   get    "/api/v1/pools"                                pools::list_pools;
     Read   get    "/api/v1/audit"                                audit::list_audit;
+    Read   get    "/api/v1/keys"                                 keys::list_keys;
     Change post   "/api/v1/volumes"                              actions::create_volume;
     Change delete "/api/v1/volumes/{volume}"                     actions::delete_volume;
     Change post   "/api/v1/volumes/{volume}/grow"                actions::grow_volume;
@@ -97,6 +98,7 @@ routes! {
     Change delete "/api/v1/classes/{class}"                      catalog::delete_class;
     Change post   "/api/v1/pools/{pool}/drives"                  pools::assign_drives;
     Change delete "/api/v1/pools/{pool}"                         pools::delete_pool;
+    Change post   "/api/v1/keys/rotate"                          keys::rotate_keys;
 }
 
 /// Returns the routes, each behind the check of its permission.
@@ -218,7 +220,7 @@ mod tests {
                 | "/history/io"
                 | "/history/capacity",
             )
-            | ("GET", "/nodes" | "/drives" | "/jobs" | "/events") => "admin operator viewer",
+            | ("GET", "/nodes" | "/drives" | "/jobs" | "/events" | "/keys") => "admin operator viewer",
             ("GET", "/openapi.json" | "/volumes" | "/volumes/{volume}" | "/trash")
             | ("GET", "/volumes/{volume}/properties" | "/projects" | "/classes" | "/pools")
             | ("GET", "/volumes/{volume}/snapshots" | "/volumes/{volume}/tree") => {
@@ -247,7 +249,7 @@ mod tests {
             | ("GET", "/audit")
             | ("PUT" | "DELETE", "/projects/{project}")
             | ("PUT" | "PATCH" | "DELETE", "/classes/{class}")
-            | ("POST", "/pools/{pool}/drives")
+            | ("POST", "/pools/{pool}/drives" | "/keys/rotate")
             | ("DELETE", "/pools/{pool}") => "admin",
             ("PATCH", "/projects/{project}") => "admin admin:lab",
             _ => panic!("this test does not know the route {action}"),

@@ -110,7 +110,7 @@ const TABLE: &[(Callers, &[&str])] = &[
     (CLUSTER_VIEWERS, &[
         "GET /metrics", "GET /prometheus/targets", "POST /api/v1/session", "DELETE /api/v1/session",
         "GET /api/v1/overview", "GET /api/v1/stream", "GET /api/v1/history/io", "GET /api/v1/history/capacity",
-        "GET /api/v1/nodes", "GET /api/v1/drives", "GET /api/v1/jobs", "GET /api/v1/events",
+        "GET /api/v1/nodes", "GET /api/v1/drives", "GET /api/v1/jobs", "GET /api/v1/events", "GET /api/v1/keys",
     ]),
     (ALL_OPERATORS, &[
         "POST /api/v1/volumes", "DELETE /api/v1/volumes/{volume}", "POST /api/v1/volumes/{volume}/grow",
@@ -126,6 +126,7 @@ const TABLE: &[(Callers, &[&str])] = &[
         "PUT /api/v1/projects/{project}", "DELETE /api/v1/projects/{project}",
         "PUT /api/v1/classes/{class}", "PATCH /api/v1/classes/{class}", "DELETE /api/v1/classes/{class}",
         "POST /api/v1/pools/{pool}/drives", "DELETE /api/v1/pools/{pool}", "GET /api/v1/audit",
+        "POST /api/v1/keys/rotate",
     ]),
 
     // Between daemons.

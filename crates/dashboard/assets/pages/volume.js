@@ -13,6 +13,7 @@ import {
   facts,
   heading,
   icon,
+  lock,
   muted,
   nodeLink,
   notice,
@@ -83,7 +84,7 @@ export function open({ name, reload }) {
     const snapshots = snapshotsOf(name, [name]);
     return [
       heading(
-        { title: name, parent: ['#/volumes', 'Volumes'], status: badge(volume.state) },
+        { title: name, parent: ['#/volumes', 'Volumes'], status: [volume.encrypted && lock(), badge(volume.state)] },
         action('Snapshot', () => actions.createSnapshot(volume), 'primary'),
         action('Clone', () => actions.cloneVolume({ volume: name })),
         action('Grow', () => actions.growVolume(volume)),
@@ -118,7 +119,7 @@ export function open({ name, reload }) {
   return { title: name, needsLeader: true, load, view, close: () => charts.close() };
 }
 
-function problems({ name, session, faults, resync }) {
+function problems({ name, session, faults, resync, inherits_plaintext: inheritsPlaintext }) {
   const fault = ({ node, reason, action: remedy }) =>
     `${node ? `${node}: ${reason}` : format.sentence(reason)}; ${remedy}.`;
   const progress =
@@ -131,6 +132,12 @@ function problems({ name, session, faults, resync }) {
         '.',
       ]),
     faults.length > 0 && notice('warn', 'Some replicas are not in sync', ...faults.map(fault), progress),
+    inheritsPlaintext &&
+      notice('warn', 'The data that this clone inherits is not encrypted', [
+        'To encrypt it, run ',
+        h('code', `blockctl volume flatten ${name}`),
+        '. The source keeps its unencrypted data until you delete it.',
+      ]),
   ];
 }
 
@@ -149,6 +156,7 @@ function properties(volume, settings) {
     ['Size', format.bytes(volume.size_bytes)],
     ['Used, with snapshots', format.bytes(volume.used_bytes)],
     ['Copies', volume.copies, muted(` (writes need ${volume.min_in_sync})`)],
+    volume.encrypted && ['Encrypted with key', h('span.mono', volume.key)],
     ['Created', time(volume.created_ms)],
     // A parent with a space in its name is in the trash, or is a state from before a rollback.
     parent && ['Based on', parent.includes(' ') ? parent : volumeLink(parent)],

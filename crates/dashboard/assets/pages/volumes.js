@@ -10,6 +10,7 @@ import {
   empty,
   heading,
   icon,
+  lock,
   measured,
   muted,
   nodeLink,
@@ -38,7 +39,10 @@ const COLUMNS = [
   {
     title: 'Name',
     sort: 'name',
-    cell: (volume) => [volumeLink(volume.name), volume.class && h('small', volume.class)],
+    cell: (volume) => [
+      h('div.marked', volumeLink(volume.name), volume.encrypted && lock()),
+      volume.class && h('small', volume.class),
+    ],
   },
   {
     title: 'State',

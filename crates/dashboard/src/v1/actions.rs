@@ -2,21 +2,19 @@
 
 use super::catalog::config;
 use super::parse_drive;
-use super::types::Job;
+use super::types::Drain;
 use super::volumes::Snapshot;
 use crate::app::{App, Shared};
-use crate::auth::Caller;
+use crate::auth::{By, Caller};
 use crate::error::{Error, Result};
 use api::v1;
+use axum::Json;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
-use axum::{Extension, Json};
 use client::control::{Rpc, request_id};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::{IntoParams, ToSchema};
-
-type By = Extension<Caller>;
 
 /// A volume that now exists.
 #[derive(Serialize, ToSchema)]
@@ -37,7 +35,7 @@ pub struct NewVolume {
     /// The number of replicas. The default is that of the class or project, or else 3, or one per node in a smaller
     /// cluster.
     copies: Option<u32>,
-    /// The volume's own properties, such as `"class": "standard"`.
+    /// The volume's own properties, such as `"class": "standard"` or `"encryption": "on"`.
     #[serde(default)]
     properties: BTreeMap<String, String>,
     #[serde(default)]
@@ -132,7 +130,7 @@ pub struct NewClone {
     name: String,
     /// The snapshot to clone. The default is the volume's current state.
     snapshot: Option<String>,
-    /// The volume's own properties, such as `"class": "standard"`.
+    /// The volume's own properties, such as `"class": "standard"` or `"encryption": "on"`.
     #[serde(default)]
     properties: BTreeMap<String, String>,
     #[serde(default)]
@@ -260,21 +258,14 @@ pub async fn restore_volume(
     app.change(&caller, request, Rpc::restore_volume).await.map(created)
 }
 
-/// The result of a drain or of its reversal.
-#[derive(Serialize, ToSchema)]
-pub struct Drain {
-    /// The job that moves the replicas. Null after a return to service.
-    job: Option<Job>,
-}
-
 async fn set_node_draining(app: &App, caller: &Caller, node: String, drain: bool) -> Result<Json<Drain>> {
     let request = v1::DrainNodeRequest { node, drain, request_id: request_id() };
-    Ok(Json(Drain { job: app.change(caller, request, Rpc::drain_node).await?.job.as_ref().map(Job::from) }))
+    app.change(caller, request, Rpc::drain_node).await.map(Drain::respond)
 }
 
 async fn set_drive_draining(app: &App, caller: &Caller, drive: &str, drain: bool) -> Result<Json<Drain>> {
     let request = v1::DrainDriveRequest { drive: parse_drive(drive)?, drain, request_id: request_id() };
-    Ok(Json(Drain { job: app.change(caller, request, Rpc::drain_drive).await?.job.as_ref().map(Job::from) }))
+    app.change(caller, request, Rpc::drain_drive).await.map(Drain::respond)
 }
 
 /// Starts a job that moves all replicas off a node.

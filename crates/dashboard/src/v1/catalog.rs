@@ -2,18 +2,16 @@
 
 use super::convert;
 use crate::app::{App, Shared};
-use crate::auth::Caller;
+use crate::auth::{By, Caller};
 use crate::error::Result;
 use api::v1::{self, WriteMode};
+use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::{Extension, Json};
 use client::control::{Rpc, request_id};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
-
-type By = Extension<Caller>;
 
 /// A project or a class.
 #[derive(Serialize, ToSchema)]

@@ -8,6 +8,7 @@ pub mod audit;
 pub mod catalog;
 pub mod cluster;
 pub mod history;
+pub mod keys;
 pub mod login;
 pub mod pools;
 pub mod stream;

@@ -2,20 +2,18 @@
 
 use super::cluster::Capacity;
 use super::parse_drive;
-use super::types::Job;
+use super::types::Drain;
 use crate::app::Shared;
-use crate::auth::Caller;
+use crate::auth::By;
 use crate::error::Result;
 use api::v1;
+use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::{Extension, Json};
 use client::control::{Rpc, request_id};
 use proto::DriveId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-
-type By = Extension<Caller>;
 
 /// The pools, beginning with `default`.
 #[derive(Serialize, ToSchema)]
@@ -51,17 +49,6 @@ pub async fn list_pools(State(app): Shared, caller: By) -> Result<Json<Pools>> {
     Ok(Json(Pools { pools: pools.collect() }))
 }
 
-/// The result of a change of placement.
-#[derive(Serialize, ToSchema)]
-pub struct Moving {
-    /// The job that moves the replicas. Null if none has to move.
-    job: Option<Job>,
-}
-
-fn moving(response: v1::DrainResponse) -> Json<Moving> {
-    Json(Moving { job: response.job.as_ref().map(Job::from) })
-}
-
 /// The drives that join a pool.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -79,14 +66,14 @@ pub struct NewDrives {
 /// Moves drives into a pool, which may be `default` or a new one.
 #[utoipa::path(
     post, path = "/api/v1/pools/{pool}/drives", params(("pool" = String, Path)), request_body = NewDrives,
-    responses((status = 200, description = "The drives are in the pool", body = Moving))
+    responses((status = 200, description = "The drives are in the pool", body = Drain))
 )]
 pub async fn assign_drives(
     State(app): Shared,
     caller: By,
     Path(pool): Path<String>,
     Json(NewDrives { drives, create, keep_data }): Json<NewDrives>,
-) -> Result<Json<Moving>> {
+) -> Result<Json<Drain>> {
     let drives = drives.iter().map(|drive| parse_drive(drive)).collect::<Result<_>>()?;
     let request = v1::AssignDrivesRequest {
         pool,
@@ -96,7 +83,7 @@ pub async fn assign_drives(
         request_id: request_id(),
         ..Default::default()
     };
-    app.change(&caller, request, Rpc::assign_drives).await.map(moving)
+    app.change(&caller, request, Rpc::assign_drives).await.map(Drain::respond)
 }
 
 /// Deletes a pool that has no drives and no volumes.
@@ -123,14 +110,14 @@ pub struct NewPlacement {
 /// Starts a job that moves a volume to another pool or to other zones, while it stays online.
 #[utoipa::path(
     post, path = "/api/v1/volumes/{volume}/move", params(("volume" = String, Path)), request_body = NewPlacement,
-    responses((status = 200, description = "The move has started", body = Moving))
+    responses((status = 200, description = "The move has started", body = Drain))
 )]
 pub async fn move_volume(
     State(app): Shared,
     caller: By,
     Path(name): Path<String>,
     Json(body): Json<NewPlacement>,
-) -> Result<Json<Moving>> {
+) -> Result<Json<Drain>> {
     let request = v1::MoveVolumeRequest {
         name,
         pool: body.pool.unwrap_or_default(),
@@ -139,5 +126,5 @@ pub async fn move_volume(
         zones: body.zones.unwrap_or_default(),
         request_id: request_id(),
     };
-    app.change(&caller, request, Rpc::move_volume).await.map(moving)
+    app.change(&caller, request, Rpc::move_volume).await.map(Drain::respond)
 }

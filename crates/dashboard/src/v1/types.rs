@@ -2,6 +2,7 @@
 
 use super::non_empty;
 use api::v1;
+use axum::Json;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -106,6 +107,19 @@ impl From<&v1::Job> for Job {
             left_seconds: job.seconds_left,
             left_replicas: job.replicas_left,
         }
+    }
+}
+
+/// The result of a request that may have to move replicas.
+#[derive(Serialize, ToSchema)]
+pub struct Drain {
+    /// The job that moves them. Null if none has to move, and after a return to service.
+    job: Option<Job>,
+}
+
+impl Drain {
+    pub fn respond(response: v1::DrainResponse) -> Json<Drain> {
+        Json(Drain { job: response.job.as_ref().map(Job::from) })
     }
 }
 

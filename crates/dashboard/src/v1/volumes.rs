@@ -3,11 +3,11 @@
 use super::types::{Activity, Resync, node_name};
 use super::{convert, non_empty};
 use crate::app::{App, Shared};
-use crate::auth::Caller;
+use crate::auth::{By, Caller};
 use crate::error::{Error, Result};
 use api::v1;
+use axum::Json;
 use axum::extract::{Path, Query, State};
-use axum::{Extension, Json};
 use client::control::Rpc;
 use client::selector::Selector;
 use proto::DriveId;
@@ -89,6 +89,7 @@ struct VolumeSummary {
     unhealthy_chunks: u32,
     class: Option<String>,
     labels: BTreeMap<String, String>,
+    encrypted: bool,
     /// The node on which a guest is attached.
     attached: Option<String>,
     #[serde(flatten)]
@@ -140,6 +141,7 @@ fn select(all: &[v1::VolumeSummary], sample: &v1::ClusterSample, query: &Volumes
         unhealthy_chunks: volume.unhealthy_chunks,
         class: non_empty(&volume.class),
         labels: volume.labels.clone().into_iter().collect(),
+        encrypted: volume.encrypted,
         attached: (volume.attached_node != 0).then(|| node_name(sample, volume.attached_node)),
         activity: busy.get(&*volume.name).map(|volume| Activity::from(*volume)).unwrap_or_default(),
     });
@@ -153,7 +155,7 @@ fn select(all: &[v1::VolumeSummary], sample: &v1::ClusterSample, query: &Volumes
 )]
 pub async fn list_volumes(
     State(app): Shared,
-    Extension(caller): Extension<Caller>,
+    caller: By,
     Query(query): Query<VolumesQuery>,
 ) -> Result<Json<Volumes>> {
     let (mut volumes, sample) = (app.volumes().await?, app.sample().await?);
@@ -200,6 +202,11 @@ pub struct Volume {
     published_to: Vec<String>,
     class: Option<String>,
     labels: BTreeMap<String, String>,
+    encrypted: bool,
+    /// The id of its data key. Null if it is not encrypted.
+    key: Option<String>,
+    /// Whether it is encrypted, and still reads blocks from an unencrypted parent.
+    inherits_plaintext: bool,
     session: Option<Session>,
     placement: Vec<Placement>,
     faults: Vec<Fault>,
@@ -248,11 +255,7 @@ struct Fault {
     get, path = "/api/v1/volumes/{volume}", params(("volume" = String, Path)),
     responses((status = 200, description = "The volume", body = Volume))
 )]
-pub async fn show_volume(
-    State(app): Shared,
-    Extension(caller): Extension<Caller>,
-    Path(name): Path<String>,
-) -> Result<Json<Volume>> {
+pub async fn show_volume(State(app): Shared, caller: By, Path(name): Path<String>) -> Result<Json<Volume>> {
     let request = v1::ShowVolumeRequest { name, first_chunk: 0, chunk_limit: 0 };
     let volume = app.call_as(&caller, request, Rpc::show_volume).await?.volume.unwrap_or_default();
     let sample = app.sample().await?;
@@ -301,6 +304,9 @@ pub async fn show_volume(
         published_to: volume.publication.map(|publication| publication.hosts).unwrap_or_default(),
         class: non_empty(&volume.class),
         labels: volume.labels.into_iter().collect(),
+        encrypted: !volume.key.is_empty(),
+        key: non_empty(&volume.key),
+        inherits_plaintext: volume.inherits_plaintext,
         session,
         placement: placement.collect(),
         faults: faults.collect(),
@@ -371,7 +377,7 @@ async fn snapshots_of(app: &App, caller: &Caller, volume: String) -> Result<Vec<
 )]
 pub async fn list_snapshots(
     State(app): Shared,
-    Extension(caller): Extension<Caller>,
+    caller: By,
     Path(volume): Path<String>,
 ) -> Result<Json<Snapshots>> {
     Ok(Json(Snapshots { snapshots: snapshots_of(&app, &caller, volume).await? }))
@@ -390,11 +396,7 @@ pub struct Tree {
     get, path = "/api/v1/volumes/{volume}/tree", params(("volume" = String, Path)),
     responses((status = 200, description = "The tree", body = Tree))
 )]
-pub async fn show_tree(
-    State(app): Shared,
-    Extension(caller): Extension<Caller>,
-    Path(root): Path<String>,
-) -> Result<Json<Tree>> {
+pub async fn show_tree(State(app): Shared, caller: By, Path(root): Path<String>) -> Result<Json<Tree>> {
     let live = app.volumes().await?;
     let (mut volumes, mut pending) = (BTreeMap::new(), VecDeque::from([root]));
     while let Some(name) = pending.pop_front() {
@@ -435,7 +437,7 @@ struct TrashedVolume {
 
 /// Lists the volumes in the trash.
 #[utoipa::path(get, path = "/api/v1/trash", responses((status = 200, description = "The trash", body = Trash)))]
-pub async fn list_trash(State(app): Shared, Extension(caller): Extension<Caller>) -> Result<Json<Trash>> {
+pub async fn list_trash(State(app): Shared, caller: By) -> Result<Json<Trash>> {
     let trash = app.call_as(&caller, v1::ListTrashRequest {}, Rpc::list_trash).await?;
     let volumes = trash.volumes.into_iter().map(|volume| TrashedVolume {
         id: format!("v{}", volume.id),

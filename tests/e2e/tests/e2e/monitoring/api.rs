@@ -28,6 +28,7 @@ fn the_http_api_authenticates_acts_streams_and_outlasts_the_quorum() -> Result<(
     check_volume_actions(&cluster, &ann)?;
     check_drains(&ann)?;
     check_projects_and_pools(&cluster, &ann)?;
+    check_encryption(&cluster, &ann, &reader)?;
 
     let first = stream.next("event")?;
     ensure!(first.uint("number")? == start + 1, "{first}");
@@ -238,6 +239,30 @@ fn check_projects_and_pools(cluster: &Cluster, api: &Https) -> Result<()> {
     api.send("DELETE", "/api/v1/pools/fast", &[], None)?.expect(204)?;
     refused(api.send("DELETE", "/api/v1/projects/lab", &[], None)?, 409, "E2703")?;
     refused(api.send("DELETE", "/api/v1/classes/gold", &[], None)?, 409, "E2703")
+}
+
+fn check_encryption(cluster: &Cluster, api: &Https, reader: &Https) -> Result<()> {
+    cluster.ctl("key generate")?;
+    let clone = json!({"name": "secret", "snapshot": "monday", "properties": {"encryption": "on"}});
+    post(api, "/volumes/web/clone", clone)?.expect(201)?;
+    let (plain, secret) = (read(api, "/volumes/web")?, read(api, "/volumes/secret")?);
+    ensure!(plain["encrypted"] == false && plain["key"].is_null(), "{plain}");
+    ensure!(secret["encrypted"] == true && secret["inherits_plaintext"] == true, "{secret}");
+    for (name, is_encrypted) in [("web", false), ("secret", true)] {
+        ensure!(read(api, &format!("/volumes?search={name}"))?["volumes"][0]["encrypted"] == is_encrypted);
+    }
+    let listed = read(reader, "/keys")?;
+    ensure!(listed.strings("keys", "id")? == [secret.string("key")?], "{listed}");
+    ensure!(
+        listed.string("keys/0/needed_by/0")? == "secret" && listed.list("metads")?.len() == 3,
+        "{listed}"
+    );
+
+    cluster.ctl("key generate")?;
+    let rotated = api.send("POST", "/api/v1/keys/rotate", &[], None)?.expect(200)?.json()?;
+    ensure!(rotated.string("replaced/0")? == listed.string("keys/0/wrapping_key")?, "{rotated}");
+    ensure!(read(reader, "/keys")?.string("keys/0/wrapping_key")? == rotated.string("wrapping_key")?);
+    Ok(())
 }
 
 fn check_drains(api: &Https) -> Result<()> {

@@ -161,11 +161,19 @@ fn use_a_project(cluster: &Cluster, browser: &Browser) -> Result<()> {
     browser.click("//td/a[.='lab']")?;
     browser.click("//main//header//button[.='Create volume']")?;
     browser.fill("//dialog//input[@name='size']", "0.125")?;
+    cluster.ctl("key generate")?;
+    browser.click("//dialog//select[@name='encryption']/option[.='On']")?;
+    screenshot(browser, "create")?;
     submit(browser, "name", "lab/db", "Created volume lab/db")?;
+    browser.wait_for("//div[dt='Encrypted with key']/dd[string-length(.)=16]")?;
     cluster.ctl("volume label lab/db team=genomics")?;
     browser.wait_for("//div[dt='IOPS limit']/dd[.='5000 (class standard)']")?;
     browser.wait_for("//dd[.='team=genomics']")?;
-    tour(browser, "busy", &["volumes/lab%2Fdb", "projects", "volumes"])
+    cluster.ctl("volume clone web@monday converted --set encryption=on")?;
+    tour(browser, "busy", &["volumes/lab%2Fdb", "volumes/converted"])?;
+    browser.wait_for("//*[@role='alert'][contains(., 'inherits is not encrypted')]")?;
+    tour(browser, "busy", &["projects", "volumes"])?;
+    browser.wait_for("//tbody[count(tr)=4][count(.//*[@aria-label='Encrypted'])=2]")
 }
 
 fn use_a_read_only_link(cluster: &Cluster, api: &Https, browser: &Browser) -> Result<()> {
