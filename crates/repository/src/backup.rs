@@ -1,0 +1,392 @@
+//! Writing a backup.
+//!
+//! A backup never refers to an object that was condemned when it began, not even through its base. It stores the
+//! same content under the next generation instead.
+
+use std::collections::{BTreeMap, HashSet};
+use std::io;
+use std::ops::Range;
+use std::sync::Mutex;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use tokio::sync::Semaphore;
+
+use crate::error::split_damage;
+use crate::format::index::{Counted, Ref, encode_counted, encode_page, page_at};
+use crate::format::seal::Domain;
+use crate::format::{DAMAGED, DATA, path};
+use crate::run::Run;
+use crate::{
+    BoxFuture, CONCURRENCY, Control, Error, Kind, Manifest, Repository, Result, blocking, lock, now_ms,
+    to_usize,
+};
+
+/// The number of index pages in progress. It hides the latency of the storage when the changes are scattered.
+const PAGE_CONCURRENCY: usize = 8;
+
+/// An image that does not change while it is backed up. Calls run concurrently and stay within its size.
+pub trait Source: Send + Sync {
+    /// Reads exactly `length` bytes, at most one chunk.
+    fn read(&self, offset: u64, length: usize) -> BoxFuture<'_, io::Result<Bytes>>;
+
+    /// The parts of `range` that may hold data, in any order. **Everything else is backed up as zeros**, so this
+    /// must include data that a clone inherits. The result may be too large, and may extend beyond `range`.
+    fn allocated(&self, range: Range<u64>) -> BoxFuture<'_, io::Result<Vec<Range<u64>>>>;
+
+    /// The parts of `range` that may differ from [`BackupRequest::base`], including discarded parts. It is called
+    /// only if the base is usable. The result may be too large, and may extend beyond `range`.
+    fn changed(&self, range: Range<u64>) -> BoxFuture<'_, io::Result<Vec<Range<u64>>>>;
+}
+
+/// What to back up. Most fields are copied to the [`Manifest`].
+#[derive(Debug, Clone, Default)]
+pub struct BackupRequest {
+    /// The name of the volume or the blob.
+    pub volume: String,
+    /// The size of the image in bytes. It is ignored for a blob.
+    pub size: u64,
+    /// The moment that the backup represents, in seconds since 1970. 0 means now.
+    pub time: u64,
+    /// The name of the snapshot.
+    pub snapshot: String,
+    /// Identifies the calling cluster, which must own the name or be the first to use it.
+    pub cluster: String,
+    /// The policy that asks for the backup.
+    pub policy: Option<String>,
+    /// Shared by backups that are taken together.
+    pub group: Option<String>,
+    /// The caller's own data.
+    pub properties: BTreeMap<String, String>,
+    /// The backup that [`Source::changed`] compares with. It may have another size or volume name. If it is gone
+    /// or unreadable, all allocated data is read instead.
+    pub base: Option<String>,
+    /// The same for all attempts at one backup, such as the ID of a task. A new attempt fences the earlier ones,
+    /// and prunes leave their uploads alone meanwhile. Stored chunks are not uploaded again in any case.
+    pub resume: Option<String>,
+}
+
+impl Repository {
+    /// Backs up an image. When this returns, the backup is durable and listed.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotOwner`], [`Error::Fenced`] and [`Error::Cancelled`], among others. After an error in the last
+    /// step, a complete backup may be listed nevertheless.
+    pub async fn backup(
+        &self,
+        request: &BackupRequest,
+        source: &dyn Source,
+        control: &Control,
+    ) -> Result<Manifest> {
+        Box::pin(self.backup_as(Kind::Volume, request, source, control)).await
+    }
+
+    /// Backs up a small file under the name `request.volume`. It is listed, pruned and verified like any backup.
+    pub async fn backup_blob(&self, request: &BackupRequest, content: Bytes) -> Result<Manifest> {
+        let request = BackupRequest { size: content.len() as u64, base: None, ..request.clone() };
+        Box::pin(self.backup_as(Kind::Blob, &request, &Blob(content), &Control::default())).await
+    }
+
+    async fn backup_as(
+        &self,
+        kind: Kind,
+        request: &BackupRequest,
+        source: &dyn Source,
+        control: &Control,
+    ) -> Result<Manifest> {
+        if request.volume.is_empty() || request.cluster.is_empty() {
+            return Err(Error::Invalid("a backup needs the names of its volume and its cluster".into()));
+        }
+        control.check()?;
+        control.start(request.size);
+        let run = Run::register(self, request).await?;
+        let upload =
+            async { Upload::prepare(self, &run, request, source, control).await?.image(&run, kind).await };
+        let result = tokio::select! {
+            result = control.run(upload) => result,
+            error = run.heartbeat() => Err(error),
+        };
+        let result = match result {
+            Ok(manifest) => run.commit(&manifest).await.map(|()| manifest),
+            Err(error) => Err(error),
+        };
+        // The registration of a failed attempt protects its uploads until the next attempt.
+        let retry = request.resume.is_some() && result.as_ref().is_err_and(Error::is_transient);
+        if !retry {
+            run.end().await;
+        }
+        result
+    }
+}
+
+struct Blob(Bytes);
+
+impl Source for Blob {
+    fn read(&self, offset: u64, length: usize) -> BoxFuture<'_, io::Result<Bytes>> {
+        Box::pin(async move { Ok(self.0.slice(to_usize(offset)..to_usize(offset) + length)) })
+    }
+
+    fn allocated(&self, range: Range<u64>) -> BoxFuture<'_, io::Result<Vec<Range<u64>>>> {
+        Box::pin(async move { Ok(vec![range]) })
+    }
+
+    fn changed(&self, range: Range<u64>) -> BoxFuture<'_, io::Result<Vec<Range<u64>>>> {
+        self.allocated(range)
+    }
+}
+
+struct Base {
+    id: String,
+    size: u64,
+    root: Vec<Counted>,
+}
+
+/// The state of one backup between its registration and its commit.
+struct Upload<'a> {
+    repository: &'a Repository,
+    request: &'a BackupRequest,
+    source: &'a dyn Source,
+    control: &'a Control,
+    started_ms: u64,
+    base: Option<Base>,
+    condemned: HashSet<u64>,
+    /// Objects that must be written again although they may exist.
+    damaged: Mutex<HashSet<Ref>>,
+    /// The folders in which an object was found. Its writer may have died before it synced the folder.
+    unsynced: Mutex<HashSet<String>>,
+    /// Bounds the chunks in memory across all pages.
+    buffers: Semaphore,
+}
+
+impl<'a> Upload<'a> {
+    async fn prepare(
+        repository: &'a Repository,
+        run: &Run<'_>,
+        request: &'a BackupRequest,
+        source: &'a dyn Source,
+        control: &'a Control,
+    ) -> Result<Self> {
+        let started_ms = now_ms();
+        let condemned = run.condemned().await?;
+        let damaged = repository.storage.names(DAMAGED, "").await?;
+        let mut upload = Self {
+            repository,
+            request,
+            source,
+            control,
+            started_ms,
+            base: None,
+            condemned,
+            damaged: Mutex::new(damaged.iter().filter_map(|name| Ref::parse(name)).collect()),
+            unsynced: Mutex::default(),
+            buffers: Semaphore::new(CONCURRENCY),
+        };
+        // The base must be seen to exist after the condemned objects were read.
+        upload.base = upload.load_base().await?;
+        Ok(upload)
+    }
+
+    async fn load_base(&self) -> Result<Option<Base>> {
+        let Some(id) = &self.request.base else { return Ok(None) };
+        let manifest = match self.repository.manifest(id).await {
+            Err(Error::NoSuchBackup { .. } | Error::DamagedBackup { .. }) => return Ok(None),
+            result => result?,
+        };
+        let root = split_damage(self.repository.load_root(&manifest, &Control::default()).await)?;
+        if root.is_err() {
+            lock(&self.damaged).insert(manifest.root_ref()?);
+        }
+        Ok(root.ok().map(|root| Base { id: manifest.id, size: manifest.size, root }))
+    }
+
+    async fn image(&self, run: &Run<'_>, kind: Kind) -> Result<Manifest> {
+        let (request, geometry) = (self.request.clone(), self.repository.geometry);
+        let mut root = vec![Counted::ZERO; to_usize(geometry.pages(request.size))];
+        let store = |number: u64| async move { self.page(number).await.map(|page| (number, page)) };
+        let mut pages = stream::iter(0..root.len() as u64).map(store).buffer_unordered(PAGE_CONCURRENCY);
+        while let Some((number, page)) = pages.try_next().await? {
+            root[to_usize(number)] = page;
+        }
+        let root_ref = self.store(Domain::Root, encode_counted(&root), Ref::ZERO).await?;
+        let unsynced = std::mem::take(&mut *lock(&self.unsynced));
+        for folder in unsynced {
+            self.repository.storage.sync_folder(&folder).await?;
+        }
+        self.repository.storage.sync_folder(DATA).await?;
+        let chunks: u64 = root.iter().map(|page| u64::from(page.count)).sum();
+        let progress = self.control.progress();
+        Ok(Manifest {
+            id: run.id.clone(),
+            kind,
+            volume: request.volume,
+            size: request.size,
+            time: if request.time == 0 { self.started_ms / 1000 } else { request.time },
+            started_ms: self.started_ms,
+            finished_ms: now_ms(),
+            snapshot: request.snapshot,
+            cluster: request.cluster,
+            term: run.term,
+            policy: request.policy,
+            group: request.group,
+            base: self.base.as_ref().map(|base| base.id.clone()),
+            data_bytes: (chunks * geometry.chunk_size).min(request.size),
+            bytes_read: progress.processed,
+            bytes_uploaded: progress.transferred,
+            properties: request.properties,
+            root: root_ref.file_name(),
+        })
+    }
+
+    /// Whether the backup may refer to an object of its base without looking at it.
+    fn can_inherit(&self, object: Ref) -> bool {
+        object.is_zero()
+            || !(self.condemned.contains(&object.fingerprint()) || lock(&self.damaged).contains(&object))
+    }
+
+    /// Stores one index page and its chunks.
+    async fn page(&self, number: u64) -> Result<Counted> {
+        let geometry = self.repository.geometry;
+        let start = number * geometry.page_span();
+        let range = start..(start + geometry.page_span()).min(self.request.size);
+        let old = self.base.as_ref().map_or(Counted::ZERO, |base| page_at(&base.root, number));
+        let mut stale = self.chunks_in(&range, &self.changes(range.clone()).await?);
+        let inherit_all =
+            old.object.is_zero() || (self.condemned.is_empty() && lock(&self.damaged).is_empty());
+        if inherit_all && !stale.contains(&true) {
+            self.control.update(|progress| progress.done += range.end - range.start);
+            return Ok(old);
+        }
+        let mut entries = vec![Ref::ZERO; to_usize(geometry.page_entries)];
+        match split_damage(self.repository.load_page(old.object, &Control::default()).await)? {
+            Ok(inherited) => entries[..stale.len()].copy_from_slice(&inherited[..stale.len()]),
+            Err(_) => {
+                lock(&self.damaged).insert(old.object);
+                stale.fill(true);
+            }
+        }
+        for (stale, &entry) in stale.iter_mut().zip(&entries) {
+            *stale |= !self.can_inherit(entry);
+        }
+        self.refresh(range, &stale, &mut entries).await?;
+        match entries.iter().filter(|entry| !entry.is_zero()).count() {
+            0 => Ok(Counted::ZERO),
+            count => {
+                let object = self.store(Domain::Page, encode_page(&entries), old.object).await?;
+                Ok(Counted { object, count: u32::try_from(count).expect("the geometry bounds a page") })
+            }
+        }
+    }
+
+    /// The parts of `range` that cannot be taken from the base.
+    async fn changes(&self, range: Range<u64>) -> Result<Vec<Range<u64>>> {
+        let Some(base) = &self.base else { return Ok(vec![range]) };
+        let mut changes = self.source.changed(range.clone()).await.map_err(source_error(range.start))?;
+        if base.size != self.request.size {
+            // After a resize, the last common chunk has another end, and everything beyond it is new.
+            changes.push(base.size.min(self.request.size).saturating_sub(1)..u64::MAX);
+        }
+        Ok(changes)
+    }
+
+    /// For each chunk of `range`, whether any of `parts` overlaps it.
+    fn chunks_in(&self, range: &Range<u64>, parts: &[Range<u64>]) -> Vec<bool> {
+        let size = self.repository.geometry.chunk_size;
+        let mut chunks = vec![false; to_usize((range.end - range.start).div_ceil(size))];
+        for part in parts {
+            let (start, end) = (part.start.max(range.start), part.end.min(range.end));
+            if start < end {
+                let (first, last) = ((start - range.start) / size, (end - 1 - range.start) / size);
+                chunks[to_usize(first)..=to_usize(last)].fill(true);
+            }
+        }
+        chunks
+    }
+
+    /// Replaces the stale entries of a page with the source's current chunks.
+    async fn refresh(&self, range: Range<u64>, stale: &[bool], entries: &mut [Ref]) -> Result<()> {
+        let size = self.repository.geometry.chunk_size;
+        let mut allocated = Vec::new();
+        if stale.contains(&true) {
+            allocated = self.source.allocated(range.clone()).await.map_err(source_error(range.start))?;
+        }
+        let (mut reads, mut skipped) = (Vec::new(), range.end - range.start);
+        for (slot, allocated) in self.chunks_in(&range, &allocated).into_iter().enumerate() {
+            if stale[slot] && allocated {
+                let offset = range.start + slot as u64 * size;
+                let length = size.min(range.end - offset);
+                skipped -= length;
+                reads.push((slot, offset, length, entries[slot]));
+            } else if stale[slot] {
+                entries[slot] = Ref::ZERO;
+            }
+        }
+        self.control.update(|progress| progress.done += skipped);
+        let store = |(slot, offset, length, old): (usize, u64, u64, Ref)| async move {
+            self.chunk(offset, length, old).await.map(|chunk| (slot, chunk))
+        };
+        let mut chunks = stream::iter(reads).map(store).buffer_unordered(CONCURRENCY);
+        while let Some((slot, chunk)) = chunks.try_next().await? {
+            entries[slot] = chunk;
+        }
+        Ok(())
+    }
+
+    async fn chunk(&self, offset: u64, length: u64, old: Ref) -> Result<Ref> {
+        let _buffer = self.buffers.acquire().await.map_err(|_| Error::Cancelled)?;
+        let mut data = self.source.read(offset, to_usize(length)).await.map_err(source_error(offset))?;
+        if data.len() as u64 != length {
+            return Err(Error::Source {
+                offset,
+                reason: format!("got {} bytes instead of {length}", data.len()),
+            });
+        }
+        self.control.update(|progress| progress.processed += length);
+        if length < self.repository.geometry.chunk_size {
+            let mut padded = vec![0; to_usize(self.repository.geometry.chunk_size)];
+            padded[..data.len()].copy_from_slice(&data);
+            data = padded.into();
+        }
+        let chunk = self.store(Domain::Chunk, data, old).await?;
+        self.control.update(|progress| progress.done += length);
+        Ok(chunk)
+    }
+
+    /// Makes sure that the repository holds `content`. `old` is the base's object in the same position.
+    async fn store(&self, domain: Domain, content: Bytes, old: Ref) -> Result<Ref> {
+        let (repository, keys, input) = (self.repository, self.repository.keys.clone(), content.clone());
+        let hash =
+            move || Ok((domain != Domain::Chunk || !is_zero(&input)).then(|| keys.hash(domain, &input)));
+        let Some(id) = blocking(hash).await? else { return Ok(Ref::ZERO) };
+        if id == old.id && self.can_inherit(old) {
+            return Ok(old);
+        }
+        // A damaged object is overwritten under its own name, which also repairs the older backups.
+        let mut object = if id == old.id { old } else { Ref { id, generation: 0 } };
+        while self.condemned.contains(&object.fingerprint()) {
+            object.generation += 1;
+        }
+        let (name, damaged) = (object.name(), lock(&self.damaged).contains(&object));
+        if !damaged && repository.storage.exists(&name).await? {
+            lock(&self.unsynced).insert(object.folder());
+            return Ok(object);
+        }
+        let sealed = repository.seal(&name, content).await?;
+        self.control.transfer(sealed.len()).await;
+        repository.storage.put(&name, sealed).await?;
+        if damaged {
+            repository.storage.delete(&path(DAMAGED, &object.file_name())).await?;
+        }
+        Ok(object)
+    }
+}
+
+fn source_error(offset: u64) -> impl FnOnce(io::Error) -> Error {
+    move |error| Error::Source { offset, reason: error.to_string() }
+}
+
+/// Compares slices, which uses `memcmp` and is fast at every optimization level.
+pub(crate) fn is_zero(data: &[u8]) -> bool {
+    static ZEROS: [u8; 4096] = [0; 4096];
+    data.chunks(ZEROS.len()).all(|block| block == &ZEROS[..block.len()])
+}

@@ -1,0 +1,101 @@
+//! The description of one backup.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::index::Ref;
+use super::seal::{Domain, random};
+use super::{MANIFESTS, is_hex, path};
+use crate::{Error, Repository, Result};
+
+/// What a backup holds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Kind {
+    /// The image of a volume.
+    #[default]
+    Volume,
+    /// A small file, such as a cluster's metadata.
+    Blob,
+}
+
+/// The description of one backup. It never changes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    /// The backup's ID: 6 hexadecimal digits, a hyphen and 16 more.
+    pub id: String,
+    /// What the backup holds.
+    pub kind: Kind,
+    /// The name of the volume or the blob.
+    pub volume: String,
+    /// The size of the image in bytes.
+    pub size: u64,
+    /// The moment that the backup represents, in seconds since 1970.
+    pub time: u64,
+    /// When the upload began, in milliseconds since 1970.
+    pub started_ms: u64,
+    /// When the upload ended, in milliseconds since 1970.
+    pub finished_ms: u64,
+    /// The name of the snapshot that was backed up. It may be empty.
+    pub snapshot: String,
+    /// The cluster that wrote the backup.
+    pub cluster: String,
+    /// The [term](crate::Owner::term) in which that cluster owned the volume.
+    pub term: u64,
+    /// The policy that asked for the backup.
+    pub policy: Option<String>,
+    /// Shared by backups that were taken together.
+    pub group: Option<String>,
+    /// The backup whose unchanged chunks were reused. It is not needed to restore this one.
+    pub base: Option<String>,
+    /// The size of all chunks that are not zero, before compression and deduplication.
+    pub data_bytes: u64,
+    /// The bytes that were read from the source.
+    pub bytes_read: u64,
+    /// The bytes that were uploaded, including the index.
+    pub bytes_uploaded: u64,
+    /// The caller's own data, such as the volume's properties and labels.
+    pub properties: BTreeMap<String, String>,
+    /// The root of the index.
+    pub root: String,
+}
+
+impl Manifest {
+    /// Sorts backups of one volume from old to new. A later owner's backups are newer whatever its clock says.
+    pub fn order(&self) -> (u64, u64, u64) {
+        (self.term, self.time, self.finished_ms)
+    }
+
+    pub(crate) fn root_ref(&self) -> Result<Ref> {
+        Ref::parse(&self.root).ok_or_else(|| Error::corrupt(&path(MANIFESTS, &self.id)))
+    }
+}
+
+/// Whether `text` has the form of a backup's ID.
+pub fn is_id(text: &str) -> bool {
+    text.split_once('-').is_some_and(|(volume, random)| is_hex(volume, 6) && is_hex(random, 16))
+}
+
+impl Repository {
+    /// How the IDs of a volume's backups begin. Other volumes may have the same prefix.
+    pub(crate) fn id_prefix(&self, volume: &str) -> String {
+        hex::encode(&self.keys.hash(Domain::Volume, volume.as_bytes())[..3])
+    }
+
+    pub(crate) fn new_id(&self, volume: &str) -> String {
+        format!("{}-{}", self.id_prefix(volume), hex::encode(random::<8>()))
+    }
+
+    /// The sorted IDs that name the objects of a folder. Foreign files are ignored.
+    pub(crate) async fn ids(&self, folder: &str, prefix: &str) -> Result<Vec<String>> {
+        let mut names = self.storage.names(folder, prefix).await?;
+        names.retain(|name| is_id(name));
+        Ok(names)
+    }
+
+    /// Reads a manifest, whether or not it is committed.
+    pub(crate) async fn load_manifest(&self, id: &str) -> Result<Option<Manifest>> {
+        self.get_json(&path(MANIFESTS, id)).await
+    }
+}
