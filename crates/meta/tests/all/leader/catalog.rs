@@ -21,17 +21,17 @@ fn edits(owner: Owner, pairs: &str) -> Edits {
         .expect("the pairs are valid")
 }
 
-fn config(pairs: &str) -> Config {
+pub(super) fn config(pairs: &str) -> Config {
     Config { properties: edits(Owner::Volume, pairs), ..Config::default() }
 }
 
 /// The requests of these tests. Each returns the code of a refusal.
 impl Fleet {
-    fn code(&mut self, request: AdminRequest) -> Result<(), u16> {
+    pub(super) fn code(&mut self, request: AdminRequest) -> Result<(), u16> {
         self.admin_delayed(request).map(drop).map_err(|refusal| refusal.code())
     }
 
-    fn define(&mut self, owner: Owner, name: &str, pairs: &str) -> Result<(), u16> {
+    pub(super) fn define(&mut self, owner: Owner, name: &str, pairs: &str) -> Result<(), u16> {
         let (name, edits) = (name.to_owned(), edits(owner, pairs));
         self.code(AdminRequest::Catalog(CatalogRequest::Define {
             owner,
@@ -45,7 +45,7 @@ impl Fleet {
         self.code(AdminRequest::Catalog(CatalogRequest::Delete { owner, name: name.into() }))
     }
 
-    fn create_with(&mut self, name: &str, mib: u64, pairs: &str) -> Result<(), u16> {
+    pub(super) fn create_with(&mut self, name: &str, mib: u64, pairs: &str) -> Result<(), u16> {
         let (class, config) = (Class { automatic: true, ..Class::default() }, config(pairs));
         let (name, size) = (name.to_owned(), mib * MIB);
         self.code(AdminRequest::VolumeCreate { name, size, chunk_shift: None, class, prefer: None, config })?;
@@ -71,13 +71,13 @@ impl Fleet {
         Ok(())
     }
 
-    fn configure(&mut self, name: &str, pairs: &str) -> Result<(), u16> {
+    pub(super) fn configure(&mut self, name: &str, pairs: &str) -> Result<(), u16> {
         let (name, change, config) = (name.to_owned(), ClassChange::default(), config(pairs));
         self.code(AdminRequest::Catalog(CatalogRequest::Configure { name, change, config }))
     }
 
     /// Returns `VALUE (SOURCE)`.
-    fn property(&mut self, name: &str, key: &str) -> String {
+    pub(super) fn property(&mut self, name: &str, key: &str) -> String {
         let response = self.admin(AdminRequest::Catalog(CatalogRequest::Properties { name: name.into() }));
         let Ok(AdminResponse::Properties(all)) = response else { panic!("{response:?}") };
         let found = all.into_iter().find(|property| property.key == key).expect("the key exists");
