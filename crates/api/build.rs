@@ -5,6 +5,7 @@ use std::error::Error;
 const FILES: &[&str] = &[
     "blockd/error.proto",
     "blockd/audit.proto",
+    "blockd/records.proto",
     "blockd/telemetry.proto",
     "blockd/node.proto",
     "blockd/catalog.proto",

@@ -41,7 +41,7 @@ pub use leader::{planner::placement, service};
 pub use state::{
     access, apply::policy, catalog, chunks, event, model, provisioning, recovery, rows, settings,
 };
-pub use state::{keys, pools};
+pub use state::{keys, pools, records};
 
 pub use admin::{AdminRequest, AdminResponse};
 pub use answer::{Outcome, Response};

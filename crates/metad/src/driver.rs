@@ -77,6 +77,7 @@ pub enum DriverCall {
 pub struct Driver {
     calls: mpsc::UnboundedSender<DriverCall>,
     roster: watch::Receiver<Arc<Roster>>,
+    record_changes: watch::Receiver<()>,
     /// Takes the audit entries that belong to no command.
     pub recorder: Arc<Recorder>,
 }
@@ -96,7 +97,9 @@ impl Driver {
     ) -> Driver {
         let (calls, queue) = mpsc::unbounded_channel();
         let (publisher, roster) = watch::channel(Arc::new(Roster::of(&state)));
+        let (records_changed, record_changes) = watch::channel(());
         let task = Task {
+            records_changed,
             roster: publisher,
             state,
             service: Service::new(),
@@ -110,12 +113,17 @@ impl Driver {
             watches: BTreeMap::new(),
         };
         tokio::spawn(task.run(machine, queue));
-        Driver { calls, roster, recorder: Arc::default() }
+        Driver { calls, roster, record_changes, recorder: Arc::default() }
     }
 
     /// Returns who has access, according to the local state.
     pub fn roster(&self) -> Arc<Roster> {
         self.roster.borrow().clone()
+    }
+
+    /// Returns a receiver that is notified whenever a command has changed a record.
+    pub fn record_changes(&self) -> watch::Receiver<()> {
+        self.record_changes.clone()
     }
 
     fn send(&self, call: DriverCall) {
@@ -195,6 +203,7 @@ struct Task {
     state: MetaState,
     service: Service,
     roster: watch::Sender<Arc<Roster>>,
+    records_changed: watch::Sender<()>,
     raft: Arc<OnceLock<Raft>>,
     cluster: ClusterCell,
     started: Instant,
@@ -256,6 +265,9 @@ impl Task {
                     tracing::error!(error = %e, "cannot decode a committed command, so Raft will stop; upgrade this metad");
                 }
                 let mut changes = outcomes.iter().flatten().flat_map(|(_, changes)| changes);
+                if changes.clone().any(|change| change.table == Table::Records) {
+                    self.records_changed.send_replace(());
+                }
                 if changes.any(|change| matches!(change.table, Table::Access | Table::Nodes | Table::Web)) {
                     self.publish_roster();
                 }

@@ -55,7 +55,7 @@ impl Telemetry {
         let previous = self.nodes.remove(&node).filter(|previous| previous.is_current(now));
         let space = report.space.take().map(Arc::new).or_else(|| previous?.space);
         let clock_offset_ms = report.wall_ms.wrapping_sub(wall_ms).cast_signed();
-        let response = ReportResponse { needs_space: space.is_none(), drives: Vec::new() };
+        let response = ReportResponse { needs_space: space.is_none(), ..ReportResponse::default() };
         self.nodes.insert(node, Received { at: now, clock_offset_ms, report, space });
         response
     }
@@ -140,6 +140,7 @@ impl Telemetry {
             metrics_address,
             cpu_cores: report.cpu_cores,
             memory_bytes: report.memory_bytes,
+            cache: report.cache,
         }
     }
 

@@ -224,6 +224,9 @@ pub enum ExportError {
     /// The volume is encrypted, and metad cannot unwrap its key, for the given reason.
     #[error("it is encrypted, and its key is unavailable: {0}. Run `blockctl key status`, then retry")]
     KeyUnavailable(String),
+    /// The volume is on hold, for the given reason.
+    #[error("it is {0}")]
+    Held(String),
 }
 
 impl ExportError {
@@ -237,6 +240,7 @@ impl ExportError {
                 ExportError::AttachedElsewhere { holder: name.clone(), epoch: epoch.0 }
             }
             MetaRefusal::KeyUnavailable { reason } => ExportError::KeyUnavailable(reason.clone()),
+            MetaRefusal::Held { reason } => ExportError::Held(reason.clone()),
             other => ExportError::Timeout(format!("metad refused: {}", describe_refusal(other))),
         }
     }

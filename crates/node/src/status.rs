@@ -145,6 +145,7 @@ pub fn describe_refusal(refusal: &MetaRefusal) -> String {
         MetaRefusal::RolledBack => "the drive was restored from an image or copied".into(),
         MetaRefusal::UnknownNode => "this node is not registered with metad yet".into(),
         MetaRefusal::UnknownDrive => "the drive is not registered with metad".into(),
+        MetaRefusal::Held { reason } => format!("the volume is {reason}"),
         MetaRefusal::KeysNeeded { .. } => "the volume's keys have not arrived yet".into(),
         MetaRefusal::KeyUnavailable { reason } => format!("the volume's key is unavailable: {reason}"),
         MetaRefusal::Removed { .. } => "the drive was removed from the cluster".into(),

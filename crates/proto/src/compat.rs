@@ -16,7 +16,7 @@ impl FeatureLevel {
     /// The formats of the first release.
     pub const FIRST: FeatureLevel = FeatureLevel(1);
     /// Adds the role `provisioner`, publications, retired volumes, API tokens, the webhook, pools, projects, classes,
-    /// labels, I/O limits, roles, the audit log and encryption.
+    /// labels, I/O limits, roles, the audit log, encryption, records and holds.
     pub const PROVISIONING: FeatureLevel = FeatureLevel(2);
     /// The newest level that this release defines.
     pub const NEWEST: FeatureLevel = FeatureLevel::PROVISIONING;

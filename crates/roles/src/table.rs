@@ -21,6 +21,8 @@ pub const CHANGE_PROJECT: &str = "move a volume into or out of a project";
 pub const CANCEL_CLUSTER_JOB: &str = "cancel a drain or a balance job";
 /// Reading a daemon's recent log.
 pub const READ_LOG: &str = "read logs";
+/// Reading the records that hold the credentials and keys of backup repositories.
+pub const READ_SECRETS: &str = "read secret records";
 /// Opening a volume or snapshot with NBD over TCP although the user has no grant for it.
 pub const OPEN_WITHOUT_GRANT: &str = "open volumes without a grant";
 
@@ -63,7 +65,7 @@ const TABLE: &[(Callers, &[&str])] = &[
     // These responses mix all projects, often in free text.
     (CLUSTER_VIEWERS, &[
         "ListEvents", "Sample", "ListMetads", "ListVersions", "CheckStop", "ListDrives", "ShowDrive", "ListOrphans",
-        "ListKeys",
+        "ListKeys", "ListRecords",
     ]),
 
     // Changing volumes and snapshots. With `SetVolume`, a provisioner can change only the I/O limits.
@@ -94,7 +96,7 @@ const TABLE: &[(Callers, &[&str])] = &[
         "AddNode", "DrainNode", "RemoveNode", "ReadmitNode", "RevokeNode", "SetMaintenance",
         "AddDrive", "DrainDrive", "RemoveDrive", "Balance", CANCEL_CLUSTER_JOB,
         "Backup", "AdoptVolume", "DiscardFound", "LoseDrive",
-        "RotateKeys", "ExportKeys", "ImportKeys", "EraseKey",
+        "RotateKeys", "ExportKeys", "ImportKeys", "EraseKey", "CommitRecords", READ_SECRETS,
         "Token", "CancelTokens", "RotateCa", "CreateUser", "ListUsers", "DeleteUser", "GrantVolume", "RevokeVolume",
         "CreateApiToken", "ListApiTokens", "RevokeApiToken", "CheckApiToken",
     ]),

@@ -198,6 +198,9 @@ pub enum AdminRequest {
     /// Changes the stored data keys.
     Keys(crate::keys::KeyOp),
 
+    /// Changes the records and holds of clients.
+    Records(crate::records::Commit),
+
     // Clones.
     /// Clones a snapshot of `source`, or its current contents if `snapshot` is `None`.
     VolumeClone {
@@ -350,4 +353,6 @@ pub enum AdminResponse {
     Properties(Vec<PropertyView>),
     /// All pools.
     Pools(Vec<crate::pools::PoolView>),
+    /// The version of the records that a commit has written.
+    Committed { version: u64 },
 }

@@ -450,6 +450,9 @@ pub enum Op {
     /// Changes the stored data keys.
     Keys(crate::keys::KeyOp),
 
+    /// Changes the records and holds of clients.
+    Records(crate::records::Commit),
+
     // New operations go above this one, which must stay last.
     /// The operation that only the test version knows.
     #[cfg(any(test, feature = "next-version"))]
@@ -463,7 +466,7 @@ impl Op {
             #[cfg(any(test, feature = "next-version"))]
             Op::NextVersion => FeatureLevel::NEXT_VERSION,
             Op::Provision { .. } | Op::Pools(_) => FeatureLevel::PROVISIONING,
-            Op::Catalog(_) | Op::Keys(_) => FeatureLevel::PROVISIONING,
+            Op::Catalog(_) | Op::Keys(_) | Op::Records(_) => FeatureLevel::PROVISIONING,
             Op::Inventory { branches, .. } if branches.iter().any(|branch| branch.label.key.is_some()) => {
                 FeatureLevel::PROVISIONING
             }

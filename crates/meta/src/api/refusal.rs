@@ -232,6 +232,8 @@ pub enum AdminRefusal {
     Pools(crate::pools::PoolRefusal),
     /// A request broke a rule of encryption.
     Keys(crate::keys::KeyRefusal),
+    /// A commit of records was refused, or a volume is held.
+    Record(crate::records::RecordRefusal),
 }
 
 impl AdminRefusal {
@@ -246,6 +248,7 @@ impl AdminRefusal {
             AdminRefusal::Catalog(refusal) => refusal.codes().0,
             AdminRefusal::Pools(refusal) => refusal.codes().0,
             AdminRefusal::Keys(refusal) => refusal.codes().0,
+            AdminRefusal::Record(refusal) => refusal.codes().0,
             AdminRefusal::UnknownSetting { .. } => 1004,
             AdminRefusal::BadSetting { .. } | AdminRefusal::BadSwitch { .. } => 1005,
             AdminRefusal::WarnAboveFull { .. } => 1076,
@@ -385,6 +388,7 @@ impl AdminRefusal {
             AdminRefusal::Catalog(refusal) => refusal.codes().1,
             AdminRefusal::Pools(refusal) => refusal.codes().1,
             AdminRefusal::Keys(refusal) => refusal.codes().1,
+            AdminRefusal::Record(refusal) => refusal.codes().1,
             AdminRefusal::OutcomeUnknown => exit::UNKNOWN_OUTCOME,
         }
     }

@@ -20,6 +20,7 @@ impl AdminRefusal {
             AdminRefusal::Catalog(refusal) => refusal.text().0,
             AdminRefusal::Pools(refusal) => refusal.message(),
             AdminRefusal::Keys(refusal) => refusal.text()[0].clone(),
+            AdminRefusal::Record(refusal) => refusal.text()[0].clone(),
             AdminRefusal::UnknownSetting { key, .. } => format!("Unknown setting \"{key}\""),
             AdminRefusal::BadSetting { key, value, .. } | AdminRefusal::BadSwitch { key, value } => {
                 format!("Invalid value \"{value}\" for {key}")
@@ -186,6 +187,7 @@ impl AdminRefusal {
             AdminRefusal::Catalog(refusal) => refusal.text().1,
             AdminRefusal::Pools(refusal) => refusal.advice().0,
             AdminRefusal::Keys(refusal) => refusal.text()[1].clone(),
+            AdminRefusal::Record(refusal) => refusal.text()[1].clone(),
             AdminRefusal::UnknownSetting { known, .. } => format!("valid settings are {}", known.join(", ")),
             AdminRefusal::BadSetting { low, high, .. } => {
                 format!("the value must be between {low} and {high}")
@@ -366,6 +368,7 @@ impl AdminRefusal {
             AdminRefusal::Catalog(refusal) => refusal.text().2,
             AdminRefusal::Pools(refusal) => refusal.advice().1,
             AdminRefusal::Keys(refusal) => refusal.text()[2].clone(),
+            AdminRefusal::Record(refusal) => refusal.text()[2].clone(),
             AdminRefusal::UnknownSetting { .. } => "blockctl cluster config get".into(),
             AdminRefusal::BadSetting { key, low, .. } => {
                 // Remove spaces, so that the value is a single shell word.

@@ -339,6 +339,8 @@ pub struct VolumeView {
     pub key: Option<proto::keys::DataKeyId>,
     /// Whether it is encrypted, and still reads blocks from an unencrypted parent.
     pub inherits_plaintext: bool,
+    /// The kind of its hold and the reason for it, if it is held.
+    pub hold: Option<(String, String)>,
     /// Whether all replica records exist.
     pub phase: Phase,
     /// When the volume was created.
@@ -638,6 +640,14 @@ pub struct VolumeListEntry {
     pub retired_name: Option<String>,
     /// Whether it is encrypted.
     pub encrypted: bool,
+    /// The kind of its hold and the reason for it, if it is held.
+    pub hold: Option<(String, String)>,
+    /// The name of its pool.
+    pub pool: String,
+    /// When it was created.
+    pub created_ms: u64,
+    /// When guests have used it.
+    pub activity: crate::records::Activity,
     /// The name of its class.
     pub class: Option<String>,
     /// Its labels.

@@ -202,6 +202,7 @@ impl Service {
         if queued.snapshot_proposed {
             return Err(aborted());
         }
+        state.check_not_held(volume)?;
         match state.check_item(&item) {
             Err(AdminRefusal::SealBusy { .. }) if !late => return Ok(Progress::Wait),
             checked => checked?,

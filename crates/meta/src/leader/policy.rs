@@ -73,7 +73,7 @@ impl Service {
         self.runs.tried.retain(|_, at| now < *at + RETRY_INTERVAL);
         for (key, binding) in state.policy_bindings() {
             let policy = &state.policies()[&key.1];
-            if !state.volumes().contains_key(&key.0) {
+            if !state.volumes().contains_key(&key.0) || state.hold(key.0).is_some() {
                 continue;
             }
             match due(policy, binding, key.0, self.wall_ms) {
@@ -163,7 +163,10 @@ impl Service {
     /// Adds a health warning for each run that is long overdue.
     pub(crate) fn run_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
         for (key, binding) in state.policy_bindings() {
-            let (policy, volume) = (&state.policies()[&key.1], state.volumes().get(&key.0));
+            let (policy, volume) = (
+                &state.policies()[&key.1],
+                state.volumes().get(&key.0).filter(|_| state.hold(key.0).is_none()),
+            );
             let Some(volume) = volume else { continue };
             // The delay is measured from the first missed slot.
             let missed = policy.schedules.iter().filter_map(|s| s.next_after(binding.last_slot_ms)).min();

@@ -345,6 +345,7 @@ impl Service {
             AdminRequest::JobCancel { job } => command(Op::JobCancel { job }),
             AdminRequest::Pools(request) => self.pool_request(state, request),
             AdminRequest::Keys(op) => command(Op::Keys(op)),
+            AdminRequest::Records(commit) => command(Op::Records(commit)),
             AdminRequest::Balance => command(Op::Balance),
             AdminRequest::VolumeMigrate { .. } => command(migrate(state, request)?),
             AdminRequest::VolumeReconnect { name } => {

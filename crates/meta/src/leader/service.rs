@@ -276,6 +276,10 @@ impl Service {
             ServiceEvent::Node { from, token, request } => self.node_request(state, from, token, request),
             ServiceEvent::DryRun { token, run, id, request } => {
                 self.dry_runs.begin(token, run, id);
+                // The request may name a class, a pool or a policy that only the run's earlier requests create.
+                let is_creation = matches!(request, AdminRequest::VolumeCreate { .. });
+                let earlier = is_creation.then(|| self.dry_runs.evaluate(token, state).0);
+                let state = earlier.as_ref().unwrap_or(state);
                 self.admin_request(state, Arrival { token, id: None, request, at: self.now });
             }
             ServiceEvent::Admin { token, id, request } => {
@@ -429,7 +433,10 @@ impl Service {
                 if self.level >= Some(FeatureLevel::PROVISIONING) && !matches!(op, Op::AuditAppend(_)) =>
             {
                 // Nodes repeat their registrations, and the attaches that were refused.
-                let is_routine = caller.principal == Principal::Node;
+                // Daemons on the cluster's own hosts write their progress to records.
+                let is_daemon = matches!(caller.principal, Principal::Root | Principal::Metad);
+                let is_routine =
+                    caller.principal == Principal::Node || (is_daemon && matches!(op, Op::Records(_)));
                 Op::Audited {
                     entry: Box::new(caller.entry.clone().sanitized()),
                     is_routine,

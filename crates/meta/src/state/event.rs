@@ -118,6 +118,7 @@ pub enum EventKind {
     Catalog(crate::catalog::CatalogEvent),
     Pools(crate::pools::PoolEvent),
     Keys(crate::keys::KeyEvent),
+    Record(crate::records::RecordEvent),
     // New events go above this one, which must stay last.
     #[cfg(any(test, feature = "next-version"))]
     NextVersion,
@@ -126,13 +127,14 @@ pub enum EventKind {
 impl EventKind {
     /// Returns the name of the variant, which clients use to filter events.
     #[allow(clippy::too_many_lines, reason = "one match arm per event kind")]
-    pub fn name(&self) -> &'static str {
+    pub fn name(&self) -> &str {
         match self {
             EventKind::Access(event) => event.name(),
             EventKind::Provisioning(event) => event.name(),
             EventKind::Catalog(event) => event.name(),
             EventKind::Pools(event) => event.name(),
             EventKind::Keys(event) => event.name(),
+            EventKind::Record(event) => &event.kind,
             EventKind::ClusterCreated { .. } => "ClusterCreated",
             EventKind::SettingChanged { .. } => "SettingChanged",
             EventKind::ClockJumped { .. } => "ClockJumped",
@@ -230,6 +232,7 @@ impl EventKind {
                 Severity::Warning
             }
             EventKind::Detached { clean: false, .. } => Severity::Warning,
+            EventKind::Record(event) if event.is_warning => Severity::Warning,
             _ => Severity::Info,
         }
     }
@@ -244,6 +247,7 @@ impl fmt::Display for EventKind {
             EventKind::Catalog(event) => event.fmt(f),
             EventKind::Pools(event) => event.fmt(f),
             EventKind::Keys(event) => event.fmt(f),
+            EventKind::Record(event) => f.write_str(&event.text),
             EventKind::ClusterCreated { name } => write!(f, "Created cluster {name}"),
             EventKind::SettingChanged { key, value } => write!(f, "Set {key} to {value}"),
             EventKind::ClockJumped { from_ms, to_ms } => write!(

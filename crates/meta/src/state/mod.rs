@@ -28,6 +28,7 @@ pub mod model;
 mod persist;
 pub mod pools;
 pub mod provisioning;
+pub mod records;
 pub mod recovery;
 pub mod rows;
 pub mod settings;
@@ -99,6 +100,7 @@ pub struct MetaState {
     usages: BTreeMap<VolumeId, provisioning::Usage>,
     pools: pools::Pools,
     keys: keys::Keys,
+    records: records::Records,
     pub(crate) index: Index,
     /// The rows changed by the command being applied.
     dirty: BTreeSet<Key>,
@@ -138,6 +140,7 @@ impl PartialEq for MetaState {
             && self.usages == other.usages
             && self.pools == other.pools
             && self.keys == other.keys
+            && self.records == other.records
             && self.index == other.index
     }
 }

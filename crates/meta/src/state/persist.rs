@@ -34,6 +34,9 @@ impl MetaState {
             Key::Placement(v) => self.pools.volumes.get(&v).map(encode),
             Key::DataKey(key) => self.keys.wrapped.get(&key).map(encode),
             Key::BranchKey(b) => self.keys.branches().get(&b).map(encode),
+            Key::Record(index, position) => self.records.rows.get(&(index, position)).map(encode),
+            Key::Hold(v) => self.records.holds.get(&v).map(encode),
+            Key::Activity(v) => self.records.activities.get(&v).map(encode),
             Key::Branch(b) => self.branches.get(&b).map(encode),
             Key::Chunks(b, page) => self.chunks.get(&b)?.row(page),
             Key::Staleness(b, page) => self.staleness.get(&(b, page)).map(encode),
@@ -101,6 +104,9 @@ impl MetaState {
             .chain(self.audit.records.keys().map(|n| Key::AuditRecord(*n)))
             .chain(self.keys.wrapped.keys().map(|key| Key::DataKey(*key)))
             .chain(self.keys.branches().keys().map(|b| Key::BranchKey(*b)))
+            .chain(self.records.rows.keys().map(|(index, position)| Key::Record(*index, *position)))
+            .chain(self.records.holds.keys().map(|v| Key::Hold(*v)))
+            .chain(self.records.activities.keys().map(|v| Key::Activity(*v)))
             .map(|k| Row {
                 table: k.table(),
                 key: k.bytes(),
@@ -174,6 +180,9 @@ impl MetaState {
             Key::Placement(v) => drop(self.pools.volumes.insert(v, decode(value)?)),
             Key::DataKey(key) => drop(self.keys.wrapped.insert(key, decode(value)?)),
             Key::BranchKey(b) => self.keys.bind(b, decode(value)?),
+            Key::Record(..) => self.records.insert(decode(value)?),
+            Key::Hold(v) => drop(self.records.holds.insert(v, decode(value)?)),
+            Key::Activity(v) => drop(self.records.activities.insert(v, decode(value)?)),
             Key::Chunks(..) => return None,
             Key::Staleness(b, page) => drop(self.staleness.insert((b, page), decode(value)?)),
             Key::Garbage(d, b, page) => drop(self.garbage.insert((d, b, page), decode(value)?)),

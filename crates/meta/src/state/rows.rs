@@ -82,10 +82,16 @@ pub enum Table {
     DataKeys = 55,
     /// The ID of the data key of each encrypted branch.
     BranchKeys = 56,
+    /// The records of clients, by the log index of their creation and their position in that command.
+    Records = 57,
+    /// Holds by volume.
+    Holds = 58,
+    /// When guests have used each volume.
+    Activities = 59,
 }
 impl Table {
     /// Every table.
-    pub const ALL: [Table; 34] = [
+    pub const ALL: [Table; 37] = [
         Table::Header,
         Table::Settings,
         Table::Nodes,
@@ -120,6 +126,9 @@ impl Table {
         Table::AuditRecords,
         Table::DataKeys,
         Table::BranchKeys,
+        Table::Records,
+        Table::Holds,
+        Table::Activities,
     ];
     /// Returns the table with the given on-disk number.
     pub fn from_number(n: u8) -> Option<Table> {
@@ -204,6 +213,9 @@ pub(crate) enum Key {
     CatalogEntry(VolumeId),
     DataKey(DataKeyId),
     BranchKey(BranchId),
+    Record(u64, u32),
+    Hold(VolumeId),
+    Activity(VolumeId),
 }
 
 impl Key {
@@ -235,6 +247,9 @@ impl Key {
             Key::CatalogEntry(_) => Table::CatalogEntries,
             Key::DataKey(_) => Table::DataKeys,
             Key::BranchKey(_) => Table::BranchKeys,
+            Key::Record(..) => Table::Records,
+            Key::Hold(_) => Table::Holds,
+            Key::Activity(_) => Table::Activities,
             Key::Pools => Table::Pools,
             Key::DrivePool(_) => Table::DrivePools,
             Key::Placement(_) => Table::Placements,
@@ -250,7 +265,8 @@ impl Key {
         match self {
             Key::Head | Key::Settings | Key::Pools | Key::Recovery | Key::Access | Key::Web => vec![0],
             Key::Definitions | Key::AuditHead => vec![0],
-            Key::CatalogEntry(v) => v.0.to_be_bytes().to_vec(),
+            Key::Record(index, position) => [&index.to_be_bytes()[..], &position.to_be_bytes()].concat(),
+            Key::CatalogEntry(v) | Key::Hold(v) | Key::Activity(v) => v.0.to_be_bytes().to_vec(),
             Key::Node(n) => n.0.to_be_bytes().to_vec(),
             Key::Drive(d) | Key::Removed(d) | Key::DrivePool(d) => d.0.to_be_bytes().to_vec(),
             Key::Volume(v) | Key::Trash(v) | Key::Placement(v) | Key::Quota(v) | Key::Usage(v) => {
@@ -315,6 +331,9 @@ impl Key {
             Table::CatalogEntries => Key::CatalogEntry(VolumeId(be64(key)?)),
             Table::DataKeys => Key::DataKey(DataKeyId(be64(key)?)),
             Table::BranchKeys => Key::BranchKey(BranchId(be64(key)?)),
+            Table::Records => Key::Record(be64(key.get(..8)?)?, be32(key.get(8..)?)?),
+            Table::Holds => Key::Hold(VolumeId(be64(key)?)),
+            Table::Activities => Key::Activity(VolumeId(be64(key)?)),
             Table::Pools => Key::Pools,
             Table::DrivePools => Key::DrivePool(DriveId(be64(key)?)),
             Table::Placements => Key::Placement(VolumeId(be64(key)?)),

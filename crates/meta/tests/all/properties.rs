@@ -629,11 +629,11 @@ fn run_history(steps: Vec<Step>) -> World {
 #[test]
 fn random_histories_cover_the_important_events() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
-    let mut counts: BTreeMap<&str, u32> = BTreeMap::new();
+    let mut counts: BTreeMap<String, u32> = BTreeMap::new();
     for _ in 0..300 {
         let steps = prop::collection::vec(step(), 60..80).new_tree(&mut runner).expect("a history").current();
         for e in run_history(steps).state.events().values() {
-            *counts.entry(e.kind.name()).or_default() += 1;
+            *counts.entry(e.kind.name().to_owned()).or_default() += 1;
         }
     }
     let wanted = [

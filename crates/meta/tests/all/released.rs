@@ -51,6 +51,9 @@ fn released_rows_are_unchanged() {
         check_row::<meta::catalog::Definitions>("row-definitions");
         check_row::<meta::catalog::Entry>("row-catalog-entry");
         check_row::<proto::keys::WrappedKey>("row-data-key");
+        check_row::<meta::records::Record>("row-record");
+        check_row::<meta::records::Hold>("row-hold");
+        check_row::<meta::records::Activity>("row-activity");
     }
 }
 

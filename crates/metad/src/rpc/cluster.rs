@@ -292,6 +292,17 @@ impl ClusterService for ClusterRpc {
         }
     }
 
+    async fn list_records(&self, request: Request<v1::ListRecordsRequest>) -> RpcResult<v1::Records> {
+        self.records(request.into_inner()).await
+    }
+
+    async fn commit_records(
+        &self,
+        request: Request<v1::CommitRecordsRequest>,
+    ) -> RpcResult<v1::RecordsCommitted> {
+        self.commit(request.into_inner()).await
+    }
+
     async fn list_keys(&self, _: Request<v1::ListKeysRequest>) -> RpcResult<v1::Keys> {
         self.keys().await
     }

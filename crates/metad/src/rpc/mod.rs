@@ -18,6 +18,7 @@ pub mod pools;
 pub mod provisioning;
 pub mod quorum;
 pub mod raft;
+mod records;
 mod snapshots;
 mod space;
 mod stale;

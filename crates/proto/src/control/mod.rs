@@ -726,6 +726,11 @@ pub enum MetaRefusal {
         /// The cause, for the operator.
         reason: String,
     },
+    /// The volume is reserved for the holder of a ticket, for example because it is a standby.
+    Held {
+        /// Completes the sentence "The volume is ...".
+        reason: String,
+    },
 }
 
 /// The session on another node to which a remote attachment forwards its reads during a live migration.

@@ -155,7 +155,7 @@ impl AccessRefusal {
                 format!("{caller} ({}) may not {action}", rights.describe()),
                 "the role does not permit this",
                 match &rights.project {
-                    Some(project) => format!("name volumes as {project}/NAME, or ask an administrator"),
+                    Some(project) => format!("ask an administrator; the role covers only volumes named {project}/NAME"),
                     None => "ask an administrator; docs/guides/roles.md lists what each role may do".into(),
                 },
             ),

@@ -40,6 +40,7 @@ impl MetaState {
     ) -> Result<AdminResponse, AdminRefusal> {
         let volume = self.live_volume(id)?;
         self.check_unpublished(id)?;
+        self.check_not_held(id)?;
         let (name, branch) = (volume.name.clone(), volume.branch);
         if let Some(node) = to.filter(|n| !self.nodes.contains_key(n)) {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: node.to_string() });

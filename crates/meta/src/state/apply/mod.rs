@@ -51,6 +51,7 @@ impl MetaState {
             }
             Op::Pools(op) => Response::Admin(self.dispatch_pools(at, op)),
             Op::Keys(op) => Response::Admin(self.dispatch_keys(at, op)),
+            Op::Records(commit) => Response::Admin(self.apply_commit(at, commit)),
             Op::Audited { op, .. } => self.dispatch_op(at, op),
             Op::AuditAppend(entry) => {
                 self.append_audit(audit::Entry::clone(entry));

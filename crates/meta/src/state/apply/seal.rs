@@ -70,6 +70,9 @@ impl MetaState {
         // Validate every item first, so that a refusal changes nothing.
         for item in items {
             self.check_item(item)?;
+            if !labels.contains_key(crate::records::HELD_LABEL) {
+                self.check_not_held(item.volume)?;
+            }
         }
         let group = (items.len() > 1).then_some(self.header.applied);
         let protect_until_uptime_ms = self.protection_uptime(at, protect_until_ms);

@@ -144,14 +144,20 @@ impl MetaState {
         self.grant_session(at, branch, request, permitted, forced)
     }
 
-    /// Returns whether a new guest has presented the ticket of a published volume, and refuses one that has not.
+    /// Returns whether a new guest has presented the ticket of a published or held volume, and refuses one that has not.
     fn check_ticket(&self, branch: BranchId, request: &AttachRequest<'_>) -> Result<bool, MetaRefusal> {
         let row = &self.branches[&branch];
         let is_new_guest = request.kind == SessionKind::Guest && request.after.is_none();
-        let Some(host) = self.writing_host(row.volume).filter(|_| is_new_guest) else { return Ok(false) };
+        if !is_new_guest {
+            return Ok(false);
+        }
         if matches!(request.volume, VolumeRef::Name(name) if self.resolve_ticket(name).is_some()) {
             return Ok(true);
         }
+        if let Some(hold) = self.hold(row.volume) {
+            return Err(MetaRefusal::Held { reason: hold.reason.clone() });
+        }
+        let Some(host) = self.writing_host(row.volume) else { return Ok(false) };
         let name = format!("{host}, to which it is published");
         Err(MetaRefusal::AttachedElsewhere {
             node: NO_NODE,

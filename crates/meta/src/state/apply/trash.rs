@@ -112,6 +112,7 @@ impl MetaState {
             self.apply_seal_abort(at, branch, seal.generation);
         }
         self.forget_policies(id);
+        self.forget_use(id);
         self.forget_grants(id);
         self.catalog_erased(id);
         self.forget_placement(at, id);

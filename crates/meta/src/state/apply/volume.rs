@@ -262,8 +262,9 @@ impl MetaState {
                 epoch: row.epoch,
             });
         }
-        // An orchestrator knows the volume by its name.
+        // An orchestrator or a holder knows the volume by its name.
         self.check_unpublished(id)?;
+        self.check_not_held(id)?;
         // Drives without replica records would not store the new label.
         if row.phase == Phase::Creating {
             return Err(AdminRefusal::NotReady { name });
@@ -397,7 +398,12 @@ impl MetaState {
 
     pub(crate) fn set_session(&mut self, branch: BranchId, session: Option<Session>) {
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
-        let old = std::mem::replace(&mut row.session, session);
+        let (old, volume) = (std::mem::replace(&mut row.session, session), row.volume);
+        let is_guest =
+            |session: Option<Session>| session.is_some_and(|session| session.kind == SessionKind::Guest);
+        if is_guest(old) || is_guest(session) {
+            self.note_activity(volume, is_guest(session));
+        }
         if let Some(old) = old {
             index::remove(&mut self.index.sessions, old.node, branch);
         }

@@ -29,8 +29,10 @@ impl MetaState {
     /// Returns the branch that `NAME:TICKET` denotes, if that ticket is current.
     pub(crate) fn resolve_ticket(&self, export: &str) -> Option<BranchId> {
         let (name, ticket) = export.split_once(':')?;
-        let claim = self.publication(self.volume_named(name)?.0)?.claim?;
-        (u64::from_str_radix(ticket, 16) == Ok(claim.ticket)).then_some(claim.branch)
+        let (volume, row) = self.volume_named(name)?;
+        let claimed = || Some(self.publication(volume)?.claim?.ticket);
+        let current = self.hold(volume).map(|hold| hold.ticket).or_else(claimed)?;
+        (u64::from_str_radix(ticket, 16) == Ok(current)).then_some(row.branch)
     }
 
     /// Returns the host to which the volume is published for writing.
@@ -102,6 +104,7 @@ impl MetaState {
         if self.retired_name(volume).is_some() {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Volume, name });
         }
+        self.check_not_held(volume)?;
         let mut publication = match self.publication(volume) {
             Some(current) if current.read_only == read_only && current.hosts.contains(host) => return Ok(()),
             Some(current) if current.read_only && read_only => current,
@@ -180,7 +183,10 @@ impl MetaState {
             return Ok(());
         }
         let suffix = format!(".deleted-{volume}");
-        let to = format!("{}{suffix}", &name[..name.len().min(NAME_MAX - suffix.len())]);
+        let (project, own) = name.split_at(name.find('/').map_or(0, |slash| slash + 1));
+        // A project's name must stay whole. If it leaves no room, the rename refuses the result as too long.
+        let kept = NAME_MAX.saturating_sub(project.len() + suffix.len()).max(1);
+        let to = format!("{project}{}{suffix}", &own[..own.len().min(kept)]);
         self.apply_volume_rename(at, volume, &name, &to)?;
         self.forget_policies(volume);
         self.set_usage(volume, Some(Usage::Retired(name.clone())));

@@ -1,0 +1,80 @@
+//! The calls for records and holds. `records.proto` documents them.
+
+use super::cluster::{ClusterRpc, unexpected};
+use super::node::shutting_down;
+use crate::access::gate;
+use api::v1;
+use meta::records::{Commit, Hold, RecordEvent};
+use meta::{AdminRequest, AdminResponse, MetaState};
+use proto::VolumeId;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+use tonic::{Response, Status};
+
+/// The longest wait for a change. It is below the clients' timeout for one attempt.
+const WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// Returns the records with this prefix that the caller may see, unless their revision is `unchanged`.
+fn list(state: &MetaState, prefix: &str, sees_secrets: bool, unchanged: Option<u64>) -> v1::Records {
+    let visible =
+        || state.records(prefix).filter(|record| sees_secrets || !record.key.starts_with(backup::SECRETS));
+    let revision =
+        visible().fold(0, |hash, record| proto::checksum::xxh3(hash, &record.version.to_le_bytes()));
+    let records = visible().filter(|_| unchanged != Some(revision));
+    let records = records.map(|record| v1::Record {
+        key: record.key.clone(),
+        value: record.value.clone(),
+        version: record.version,
+    });
+    v1::Records { records: records.collect(), revision, wall_ms: daemon::wall_ms() }
+}
+
+impl ClusterRpc {
+    pub(super) async fn records(
+        &self,
+        args: v1::ListRecordsRequest,
+    ) -> Result<Response<v1::Records>, Status> {
+        self.leadership.confirm().await?;
+        let (deadline, sees_secrets) =
+            (Instant::now() + WAIT_MAX, gate::principal().may(roles::table::READ_SECRETS));
+        let (mut changes, unchanged) = (self.driver.record_changes(), args.changed_since);
+        loop {
+            changes.mark_unchanged();
+            let prefix = args.prefix.clone();
+            let records = self.driver.read(move |state| list(state, &prefix, sees_secrets, unchanged));
+            let records = records.await.map_err(shutting_down)?;
+            if unchanged != Some(records.revision)
+                || !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(())))
+            {
+                return Ok(Response::new(records));
+            }
+        }
+    }
+
+    pub(super) async fn commit(
+        &self,
+        args: v1::CommitRecordsRequest,
+    ) -> Result<Response<v1::RecordsCommitted>, Status> {
+        let hold = |v1::HoldChange { volume, reason, ticket, kind }| {
+            (VolumeId(volume), (!reason.is_empty()).then_some(Hold { kind, reason, ticket }))
+        };
+        let (deletes, puts) = (args.delete.into_iter().map(|key| (key, None)), args.put.into_iter());
+        let event =
+            RecordEvent { kind: args.event_kind, text: args.event, is_warning: args.event_is_warning };
+        let commit = Commit {
+            expected: args.expected.into_iter().collect(),
+            writes: deletes.chain(puts.map(|(key, value)| (key, Some(value)))).collect(),
+            holds: args.holds.into_iter().map(hold).collect(),
+            event: Some(event).filter(|event| !event.text.is_empty()),
+        };
+        match self.execute(&args.request_id, AdminRequest::Records(commit)).await? {
+            AdminResponse::Committed { version } => Ok(Response::new(v1::RecordsCommitted { version })),
+            other => Err(unexpected(&other)),
+        }
+    }
+}
+
+/// Converts a volume's hold, without its ticket.
+pub fn hold(hold: Option<(String, String)>) -> Option<v1::Hold> {
+    hold.map(|(kind, reason)| v1::Hold { kind, reason })
+}
