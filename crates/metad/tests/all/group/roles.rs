@@ -27,8 +27,8 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
         "Status GetConfig ListNodes ShowNode ListTrash ListPolicies ListJobs ListProjects ListClasses ListPools",
     ),
     (CLUSTER_VIEWERS, "ListEvents Sample ListMetads ListVersions CheckStop ListDrives ShowDrive ListOrphans"),
-    (CLUSTER_VIEWERS, "ListKeys"),
-    (ADMINS, "RotateKeys ExportKeys ImportKeys EraseKey"),
+    (CLUSTER_VIEWERS, "ListKeys ListRecords"),
+    (ADMINS, "RotateKeys ExportKeys ImportKeys EraseKey CommitRecords"),
     // A job that does not exist is in no project. The end-to-end test has one that does.
     (CLUSTER_VIEWERS, "ShowJob"),
     (CLUSTER_OPERATORS, "CancelJob CreatePolicy DeletePolicy"),
