@@ -13,6 +13,8 @@ use crate::{BoxFuture, CONCURRENCY, Control, Error, Manifest, Repository, Result
 /// The number of index pages that a reader keeps: 9 MiB, which cover 256 GiB by default.
 const CACHED_PAGES: usize = 256;
 
+type Page = Arc<Vec<Ref>>;
+
 /// Caches the chunks that a [`Reader`] fetches. A key is printable ASCII, is unique across repositories, reveals
 /// nothing about the data, and always stands for the same plaintext.
 pub trait ChunkCache: Send + Sync {
@@ -53,7 +55,7 @@ pub struct Reader {
     cache: Option<Arc<dyn ChunkCache>>,
     control: Control,
     /// The least recently used page is at the front.
-    pages: Mutex<VecDeque<(Ref, Arc<Vec<Ref>>)>>,
+    pages: Mutex<VecDeque<(Ref, Page)>>,
     /// One lock for each first byte of an ID, so that concurrent reads of one object download it once.
     fetching: Vec<tokio::sync::Mutex<()>>,
 }
@@ -194,7 +196,7 @@ impl Reader {
         Ok(entries[slot])
     }
 
-    fn cached_page(&self, page: Ref) -> Option<Arc<Vec<Ref>>> {
+    fn cached_page(&self, page: Ref) -> Option<Page> {
         let mut pages = lock(&self.pages);
         let position = pages.iter().rposition(|(cached, _)| *cached == page)?;
         let (_, entries) = pages.remove(position)?;

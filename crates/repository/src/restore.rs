@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::backup::is_zero;
@@ -16,8 +17,8 @@ use crate::format::index::{Counted, Ref, page_at};
 use crate::format::unique;
 use crate::{BoxFuture, CONCURRENCY, Control, Error, Manifest, Repository, Result, blocking, to_usize};
 
-/// The number of index pages that are fetched ahead.
-const PAGE_CONCURRENCY: usize = 4;
+/// The number of index pages that are fetched together.
+const PAGE_CONCURRENCY: usize = 8;
 /// The granularity of the holes in a restored file.
 const HOLE_SIZE: usize = 64 << 10;
 
@@ -133,8 +134,12 @@ impl Restore<'_> {
     async fn run(&self) -> Result<()> {
         let geometry = self.repository.geometry;
         let pages = self.range.start / geometry.page_span()..geometry.pages(self.range.end);
-        let plans = stream::iter(pages).map(|number| self.plan(number)).buffered(PAGE_CONCURRENCY).boxed();
-        let steps = plans.map_ok(|steps| stream::iter(steps).map(Ok::<Step, Error>)).try_flatten().boxed();
+        // Each group of pages is fetched to the end. A request that waited for the chunks before it could time out.
+        let plan = |group: Vec<u64>| try_join_all(group.into_iter().map(|number| self.plan(number)));
+        let plans = stream::iter(pages).chunks(PAGE_CONCURRENCY).then(plan).boxed();
+        let flatten =
+            |plans: Vec<Vec<Step>>| stream::iter(plans.into_iter().flatten()).map(Ok::<Step, Error>);
+        let steps = plans.map_ok(flatten).try_flatten().boxed();
         // Steps are reported in order, so that the progress is an offset from which a restore can resume.
         let mut offsets = steps.map_ok(|step| self.apply(step)).try_buffered(CONCURRENCY).boxed();
         while let Some(offset) = offsets.try_next().await? {
@@ -153,14 +158,12 @@ impl Restore<'_> {
         if old.is_some_and(|old| old.id == new.id) {
             return Ok(vec![Step::Reached(end)]);
         }
-        // The index is exempt from the bandwidth limit: a prefetched page would wait behind the chunks.
-        let unlimited = Control::default();
         let old = match old {
-            Some(old) => split_damage(repository.load_page(old, &unlimited).await)?.ok(),
+            Some(old) => split_damage(repository.load_page(old, self.control).await)?.ok(),
             None => None,
         };
         let mut steps = Vec::new();
-        for (slot, chunk) in repository.load_page(new, &unlimited).await?.into_iter().enumerate() {
+        for (slot, chunk) in repository.load_page(new, self.control).await?.into_iter().enumerate() {
             let offset = start + slot as u64 * geometry.chunk_size;
             let range = offset..(offset + geometry.chunk_size).min(end);
             let present = old.as_ref().is_some_and(|old| old[slot].id == chunk.id);
