@@ -1,0 +1,358 @@
+//! Backups, prunes, pins and promotions that interleave, pause, fail and die.
+//!
+//! After each request that could do harm, every listed backup must restore exactly, every acknowledged backup must
+//! be listed unless its deletion was requested, every acknowledged pin must hold, and a demoted cluster must not
+//! have added a backup. IDs are random, so a seed does not always repeat a run exactly. A failure prints its trace.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use object_store::memory::InMemory;
+
+use super::stepper::{Fate, Process, complete, single_stepped};
+use super::*;
+
+const TINY: Geometry = Geometry { chunk_size: 512, page_entries: 2 };
+
+/// Each digit of an image is the value of one chunk. There are few values, so backups share many chunks.
+#[derive(Debug, Clone, Copy)]
+enum Operation {
+    /// Backs up an image for a cluster, based on the newest backup.
+    Backup(&'static str, &'static str),
+    /// Deletes all but the newest backups.
+    Prune { keep: usize, fence: bool },
+    /// Pins the newest backup.
+    Pin,
+    /// Promotes cluster `b`.
+    Promote,
+}
+
+use Operation::{Backup, Pin, Promote, Prune};
+
+fn expand(image: &str) -> Vec<u8> {
+    image.bytes().map(|digit| [digit - b'0'; 512]).collect::<Vec<_>>().concat()
+}
+
+/// What the operations have asked for and been promised.
+#[derive(Default)]
+struct Facts {
+    acknowledged: BTreeSet<String>,
+    deletion_requested: BTreeSet<String>,
+    pinned: BTreeSet<String>,
+    promoted: bool,
+    /// The backups of cluster `a` that were listed when the promotion returned.
+    before_promotion: Option<BTreeSet<String>>,
+}
+
+async fn perform(operation: Operation, repository: &Repository, facts: &RefCell<Facts>) -> Result<()> {
+    let control = Control::default();
+    match operation {
+        Backup(cluster, image) => {
+            let base = repository.latest("v").await?;
+            let old = base.as_ref().map(|base| expand(&base.snapshot)).unwrap_or_default();
+            let request = BackupRequest {
+                cluster: cluster.into(),
+                snapshot: image.into(),
+                resume: Some(image.into()),
+                ..request("v", image.len() * 512, base.as_ref())
+            };
+            let backup = repository.backup(&request, &Image::new(&expand(image), &old), &control).await?;
+            facts.borrow_mut().acknowledged.insert(backup.id);
+        }
+        Prune { keep, fence } => {
+            let backups = repository.list(None).await?.backups;
+            let delete: Vec<String> = backups.into_iter().rev().skip(keep).map(|backup| backup.id).collect();
+            facts.borrow_mut().deletion_requested.extend(delete.clone());
+            let stale_after = if fence { Duration::ZERO } else { Duration::MAX };
+            repository.prune(&PruneOptions { delete, stale_after }, &control).await?;
+        }
+        Pin => {
+            if let Some(backup) = repository.latest("v").await? {
+                repository.pin(&backup.id, "pin", "").await?;
+                facts.borrow_mut().pinned.insert(backup.id);
+            }
+        }
+        Promote => {
+            repository.promote("v", "b").await?;
+            facts.borrow_mut().promoted = true;
+        }
+    }
+    Ok(())
+}
+
+struct World {
+    memory: Arc<InMemory>,
+    /// Its requests are not held back.
+    observer: Repository,
+    facts: Rc<RefCell<Facts>>,
+    rng: Rng,
+    trace: Vec<String>,
+}
+
+impl World {
+    fn new(seed: u64) -> Self {
+        let memory = Arc::new(InMemory::new());
+        let storage = Storage::new(memory.clone(), "memory");
+        let observer = complete(Repository::init_on(storage, &Key::generate(), TINY)).unwrap();
+        Self {
+            memory,
+            observer,
+            facts: Rc::default(),
+            rng: Rng::new(seed),
+            trace: vec![format!("seed {seed}")],
+        }
+    }
+
+    fn start(&mut self, operation: Operation) -> Process {
+        let facts = self.facts.clone();
+        Process::start(&self.observer, &self.memory, self.rng.0.next_u64(), async move |repository| {
+            // An operation may lose a race, but it must never come across damage.
+            let error = perform(operation, &repository, &facts).await.err();
+            assert!(error.as_ref().and_then(Error::damage).is_none(), "{operation:?}: {error:?}");
+        })
+    }
+
+    /// Runs an operation without interruption.
+    fn run(&mut self, operation: Operation) {
+        let outcome = complete(perform(operation, &self.observer, &self.facts));
+        self.trace.push(format!("{operation:?}: {outcome:?}"));
+        assert!(outcome.err().as_ref().and_then(Error::damage).is_none());
+        self.check();
+    }
+
+    fn step(&mut self, name: usize, process: &mut Process, fate: Fate) {
+        let request = process.step(fate);
+        let harmful =
+            ["delete data/", "delete manifests/", "put commits/"].iter().any(|r| request.starts_with(r));
+        self.trace.push(format!("{name}: {request}: {fate:?}"));
+        if harmful || process.is_finished() {
+            self.check();
+        }
+    }
+
+    /// Lets a process run until it ends or is about to send the given request.
+    fn advance(&mut self, name: usize, process: &mut Process, until: Option<&str>) {
+        while !process.is_finished() && !until.is_some_and(|request| process.is_about_to(request)) {
+            self.step(name, process, Fate::Succeeds);
+        }
+    }
+
+    fn check(&self) {
+        let backups = complete(self.observer.list(None)).unwrap().backups;
+        for backup in &backups {
+            assert!(complete(restored(&self.observer, backup)).unwrap() == expand(&backup.snapshot));
+        }
+        let listed: BTreeSet<String> = backups.iter().map(|backup| backup.id.clone()).collect();
+        let mut facts = self.facts.borrow_mut();
+        assert!(facts.acknowledged.difference(&facts.deletion_requested).all(|id| listed.contains(id)));
+        assert!(facts.pinned.is_subset(&listed));
+        if facts.promoted {
+            let old: BTreeSet<_> = backups.into_iter().filter(|b| b.cluster == "a").map(|b| b.id).collect();
+            assert!(old.is_subset(facts.before_promotion.get_or_insert_with(|| old.clone())));
+        }
+    }
+
+    /// Whatever dead processes left behind, a backup must work and one prune must free all space.
+    fn finish(&mut self) {
+        let repository = &self.observer;
+        complete(async {
+            let backup = back_up(repository, "other", &expand("1234"), None).await;
+            assert!(restored(repository, &backup).await.unwrap() == expand("1234"));
+            for pin in repository.pins().await.unwrap() {
+                repository.unpin(&pin.backup, &pin.name).await.unwrap();
+            }
+            perform(Prune { keep: 0, fence: true }, repository, &self.facts).await.unwrap();
+            assert_eq!(repository.usage().await.unwrap(), Usage::default());
+        });
+    }
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", self.trace.join("\n"));
+        }
+    }
+}
+
+/// Stops `victim` before each of its requests in turn, runs `meanwhile`, and then resumes or kills it.
+fn interrupt_at_every_step(victim: Operation, meanwhile: &[Operation]) {
+    for steps in 0.. {
+        for kill in [false, true] {
+            let mut world = World::new(steps);
+            world.run(Backup("a", "123"));
+            let mut process = world.start(victim);
+            for _ in 0..steps {
+                if process.is_finished() {
+                    return;
+                }
+                world.step(0, &mut process, Fate::Succeeds);
+            }
+            // Death before a read leaves the same state as death before the next write.
+            if kill && !process.is_about_to_write() {
+                continue;
+            }
+            meanwhile.iter().for_each(|&operation| world.run(operation));
+            if !kill {
+                world.advance(0, &mut process, None);
+            }
+            world.finish();
+        }
+    }
+}
+
+const PRUNE_ALL: Operation = Prune { keep: 0, fence: false };
+const FENCE_AND_PRUNE_ALL: Operation = Prune { keep: 0, fence: true };
+
+#[test]
+fn a_backup_may_stop_at_any_step() {
+    single_stepped(|| {
+        for meanwhile in [&[PRUNE_ALL, PRUNE_ALL][..], &[FENCE_AND_PRUNE_ALL], &[Promote, Backup("b", "223")]]
+        {
+            interrupt_at_every_step(Backup("a", "124"), meanwhile);
+        }
+    });
+}
+
+#[test]
+fn a_prune_may_stop_at_any_step() {
+    single_stepped(|| {
+        for meanwhile in [&[Backup("a", "123")][..], &[PRUNE_ALL, Backup("a", "123")], &[Pin]] {
+            interrupt_at_every_step(PRUNE_ALL, meanwhile);
+        }
+    });
+}
+
+#[test]
+fn a_pin_or_a_promotion_may_stop_at_any_step() {
+    single_stepped(|| {
+        interrupt_at_every_step(Pin, &[PRUNE_ALL]);
+        interrupt_at_every_step(Promote, &[Backup("a", "124"), PRUNE_ALL]);
+    });
+}
+
+/// Makes the existing objects older than the next run, so that a prune lists them as garbage.
+fn next_millisecond() {
+    let start = now_ms();
+    while now_ms() == start {}
+}
+
+/// The base of the backup consists of objects in a garbage list that no longer waits for any run. One prune pauses
+/// just before it deletes them, and another finishes the list.
+#[test]
+fn a_backup_avoids_condemned_objects_even_in_its_base() {
+    single_stepped(|| {
+        for steps in 0.. {
+            let mut world = World::new(steps);
+            world.run(Backup("a", "12"));
+            next_millisecond();
+            let mut base = world.start(Backup("a", "12"));
+            world.advance(0, &mut base, Some("list damaged"));
+            world.run(PRUNE_ALL);
+            world.advance(0, &mut base, None);
+
+            let mut backup = world.start(Backup("a", "12"));
+            for _ in 0..steps {
+                if backup.is_finished() {
+                    return;
+                }
+                world.step(1, &mut backup, Fate::Succeeds);
+            }
+            let mut paused = world.start(PRUNE_ALL);
+            world.advance(2, &mut paused, Some("delete data/"));
+            world.run(PRUNE_ALL);
+            world.advance(1, &mut backup, None);
+            world.advance(2, &mut paused, None);
+            world.finish();
+        }
+    });
+}
+
+#[test]
+fn space_is_freed_although_some_backup_is_always_running() {
+    single_stepped(|| {
+        let mut world = World::new(0);
+        world.run(Backup("a", "123"));
+        let register = |world: &mut World, image| {
+            let mut process = world.start(Backup("a", image));
+            while !process.step(Fate::Succeeds).starts_with("put runs/") {}
+            process
+        };
+        let old = complete(world.observer.latest("v")).unwrap().unwrap();
+        next_millisecond();
+        let mut first = register(&mut world, "444");
+        let report = complete(prune(&world.observer, &[&old])).unwrap();
+        assert!(report.freed_objects == 0 && report.deferred_bytes > 0 && report.waiting_for.len() == 1);
+        let _second = register(&mut world, "555");
+        while !first.is_finished() {
+            first.step(Fate::Succeeds);
+        }
+        assert_eq!(complete(prune(&world.observer, &[])).unwrap().freed_bytes, report.deferred_bytes);
+    });
+}
+
+fn random_operation(rng: &mut Rng, promoted: bool) -> Operation {
+    const IMAGES: [&str; 6] = ["12", "120", "13", "21", "123", "03"];
+    match rng.below(32) {
+        0 => Promote,
+        1 | 2 => Pin,
+        3..=17 => Prune { keep: rng.below(3) / 2, fence: rng.one_in(4) },
+        _ => Backup(if promoted && !rng.one_in(4) { "b" } else { "a" }, IMAGES[rng.below(IMAGES.len())]),
+    }
+}
+
+/// Keeps up to four processes alive. Each runs for a while and then pauses, most often just before a write.
+fn interleave(seed: u64) {
+    let mut world = World::new(seed);
+    world.run(Backup("a", "123"));
+    let mut processes: Vec<(usize, Process)> = Vec::new();
+    let (mut started, patience) = (0, 2 + world.rng.below(8));
+    while started < 12 || !processes.is_empty() {
+        let mut index = world.rng.below(processes.len() + 1);
+        if index == processes.len() {
+            if started == 12 || index == 4 {
+                continue;
+            }
+            let operation = random_operation(&mut world.rng, world.facts.borrow().promoted);
+            world.trace.push(format!("{started}: {operation:?}"));
+            processes.push((started, world.start(operation)));
+            started += 1;
+        } else if !world.rng.one_in(3) {
+            // Preferring the youngest process gives the older ones long pauses.
+            index = processes.len() - 1;
+        }
+        let (name, process) = &mut processes[index];
+        loop {
+            let fate = match world.rng.below(600) {
+                0 => Fate::Fails,
+                1 => Fate::LosesResponse,
+                _ => Fate::Succeeds,
+            };
+            world.step(*name, process, fate);
+            let odds = if process.is_about_to_write() { patience } else { 5 * patience };
+            if process.is_finished() || world.rng.one_in(odds) {
+                break;
+            }
+        }
+        if process.is_finished() || world.rng.one_in(30) {
+            processes.remove(index);
+        }
+    }
+    world.check();
+    world.finish();
+}
+
+#[test]
+fn random_interleavings_keep_every_promise() {
+    single_stepped(|| (0..100).for_each(interleave));
+}
+
+/// Run it with `cargo test -p repository -- --ignored many_random`.
+#[test]
+#[ignore = "takes minutes"]
+fn many_random_interleavings_keep_every_promise() {
+    single_stepped(|| (100..3000).for_each(interleave));
+}
