@@ -119,8 +119,8 @@ async fn keep_backing_up(repository: &Repository, seed: u64, stop: &AtomicBool) 
         let base = backups.last();
         let request = request(&format!("v{seed}"), image.len(), base.map(|(manifest, _)| manifest));
         let (source, control) = (Image::new(&image, base.map_or(&[], |(_, data)| data)), Control::default());
-        let patience = Duration::from_millis(if rng.one_in(4) { rng.below(200) as u64 } else { 60_000 });
-        match tokio::time::timeout(patience, repository.backup(&request, &source, &control)).await {
+        let timeout = Duration::from_millis(if rng.one_in(4) { rng.below(200) as u64 } else { 60_000 });
+        match tokio::time::timeout(timeout, repository.backup(&request, &source, &control)).await {
             Ok(Ok(manifest)) => backups.push((manifest, image.clone())),
             Ok(Err(error)) => assert!(error.is_transient(), "{error}"),
             Err(_) => {}

@@ -309,7 +309,7 @@ fn interleave(seed: u64) {
     let mut world = World::new(seed);
     world.run(Backup("a", "123"));
     let mut processes: Vec<(usize, Process)> = Vec::new();
-    let (mut started, patience) = (0, 2 + world.rng.below(8));
+    let (mut started, burst) = (0, 2 + world.rng.below(8));
     while started < 12 || !processes.is_empty() {
         let mut index = world.rng.below(processes.len() + 1);
         if index == processes.len() {
@@ -332,7 +332,7 @@ fn interleave(seed: u64) {
                 _ => Fate::Succeeds,
             };
             world.step(*name, process, fate);
-            let odds = if process.is_about_to_write() { patience } else { 5 * patience };
+            let odds = if process.is_about_to_write() { burst } else { 5 * burst };
             if process.is_finished() || world.rng.one_in(odds) {
                 break;
             }
