@@ -10,8 +10,10 @@ use e2e::{Run, prerequisites};
 use std::time::{Duration, Instant};
 
 /// The crates whose state machines the simulator runs. They must not do I/O, read clocks or draw randomness.
-const PURE_CRATES: &[&str] =
-    &["proto", "store", "volume", "nbd", "node", "meta", "oracle", "schedule", "stream", "roles", "audit"];
+const PURE_CRATES: &[&str] = &[
+    "proto", "store", "volume", "nbd", "node", "meta", "oracle", "schedule", "stream", "roles", "audit",
+    "cache",
+];
 /// Crates that would give a pure crate the means to do so.
 const IMPURE_CRATES: &[&str] =
     &["libc", "io-uring", "tokio", "mio", "rustix", "nix", "rand", "getrandom", "tonic", "redb", "openraft"];
