@@ -55,6 +55,20 @@ pub struct DriveParams {
     pub settings: store::event::DeviceSettings,
 }
 
+/// The settings of the read cache. With the default, it is off.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct CacheSettings {
+    /// The limits on its entries, each of which holds blocks of one extent.
+    pub limits: cache::Limits,
+    /// The most bytes that are fetched ahead of a sequential reader.
+    pub read_ahead_bytes: u64,
+    /// Entries from under another number are not used, neither in memory nor in the shared cache. It must change when
+    /// metad is restored from a backup.
+    pub namespace: u64,
+    /// Whether the I/O layer has a cache that is shared with other nodes.
+    pub shared: bool,
+}
+
 /// An input to [`Node::handle`](crate::Node::handle).
 #[derive(Clone, Debug)]
 pub enum Event {
@@ -129,6 +143,16 @@ pub enum Event {
         export: ExportId,
         /// The operation and its ticket.
         request: GuestRequest,
+    },
+    /// Turns the read cache on or off, changes its limits, or clears it.
+    CacheSettings(CacheSettings),
+    /// An [`Effect::SharedCacheGet`] has completed.
+    SharedCacheValues {
+        /// The token of the lookup.
+        token: u64,
+        /// For each name, the value if it was found. The I/O layer must have verified that a node of this cluster has
+        /// stored it under that name.
+        values: Vec<Option<Vec<u8>>>,
     },
     /// The time returned by [`Node::next_wake`](crate::Node::next_wake) has been reached. The node runs all timers
     /// that are due. An early `Wake` is harmless.
@@ -286,6 +310,19 @@ pub enum Effect {
         token: u64,
         /// The request.
         request: MetaRequest,
+    },
+    /// Looks up entries in the shared cache. The node waits only briefly for [`Event::SharedCacheValues`], which may
+    /// be late or missing.
+    SharedCacheGet {
+        /// Identifies the lookup in its result.
+        token: u64,
+        /// The names of the entries.
+        names: Vec<Vec<u8>>,
+    },
+    /// Stores entries in the shared cache, which may drop them.
+    SharedCachePut {
+        /// Each name with its value, which has at most [`SHARED_VALUE_MAX`](crate::SHARED_VALUE_MAX) bytes.
+        entries: Vec<(Vec<u8>, Vec<u8>)>,
     },
     /// An export is ready for guest requests.
     ExportOpened {

@@ -25,6 +25,7 @@
 //! | `attachment` | volumes in use on this node: exports, sessions, snapshot readers and live migration |
 //! | `replica` | local drives, the target side of resyncs, usage scans and corruption reports |
 //! | `peer` | links to other nodes, their flow control, fair sharing, and read leases |
+//! | `read_cache` | blocks of sealed views that were read from other nodes |
 //! | `metad` | requests to metad, and heartbeats |
 //! | `outbox` | the queues for effects and for work between the parts |
 //!
@@ -40,14 +41,16 @@ mod metad;
 mod node;
 mod outbox;
 mod peer;
+mod read_cache;
 mod replica;
 mod status;
 mod token;
 
 pub use bugs::Bugs;
-pub use event::{Effect, Event, ExportError, ExportInfo, LinkId, NodeParams, ResumePoint};
+pub use event::{CacheSettings, Effect, Event, ExportError, ExportInfo, LinkId, NodeParams, ResumePoint};
 pub use node::Node;
+pub use read_cache::SHARED_VALUE_MAX;
 pub use status::{
-    CorruptionCounters, DriveState, DriveView, JournalUsage, LeaseStatus, LinkStatus, PendingAttachment,
-    describe_refusal,
+    CacheStats, CorruptionCounters, DriveState, DriveView, JournalUsage, LeaseStatus, LinkStatus,
+    PendingAttachment, describe_refusal,
 };

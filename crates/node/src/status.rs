@@ -94,6 +94,23 @@ pub struct JournalUsage {
     pub size_bytes: u64,
 }
 
+/// The size and the counters of the read cache. The counters include blocks that are absent or zero.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct CacheStats {
+    /// The memory in use, in bytes.
+    pub bytes: u64,
+    /// The number of entries.
+    pub entries: u64,
+    /// The bytes that were served from memory, or by a fetch that was already in flight.
+    pub hit_bytes: u64,
+    /// The bytes that were fetched from replicas, including those that were read ahead.
+    pub fetched_bytes: u64,
+    /// The bytes that the shared cache has supplied.
+    pub shared_hit_bytes: u64,
+    /// The number of entries that were dropped because of a limit.
+    pub evictions: u64,
+}
+
 /// An attachment that is waiting for metad to grant a session.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PendingAttachment {

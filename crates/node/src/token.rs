@@ -7,7 +7,8 @@
 //! | --- | --- | --- |
 //! | 0 | instance tag, not 0 | a session or snapshot reader; bits 47 to 0 are its own token |
 //! | 1 | bit 62 clear | a resync |
-//! | 1 | bit 62 set | the node: lease requests and remote attachments |
+//! | 1 | bit 62 set, bit 61 clear | the node: lease requests and remote attachments |
+//! | 1 | bits 62 and 61 set | the read cache |
 //!
 //! Token 0 marks a request that expects no reply, or a reply that was not requested.
 
@@ -15,6 +16,8 @@
 pub(crate) const RESYNC_BASE: u64 = 1 << 63;
 /// The first token of the node's own range.
 pub(crate) const NODE_BASE: u64 = RESYNC_BASE | 1 << 62;
+/// The first token of the read cache.
+pub(crate) const CACHE_BASE: u64 = NODE_BASE | 1 << 61;
 /// The number of low bits available to a session or snapshot reader.
 pub(crate) const INSTANCE_SHIFT: u32 = 48;
 /// The largest instance tag.

@@ -18,8 +18,9 @@ use crate::event::{Effect, Event, NodeParams};
 use crate::metad::MetadClient;
 use crate::outbox::{Outbox, Task};
 use crate::peer::{Endpoints, FairShare, Leases, Links, Origin};
+use crate::read_cache::{self, ReadCache};
 use crate::replica::{CorruptionReporter, Drives, Resyncs, UsageScans};
-use crate::status::{DriveView, LeaseStatus, LinkStatus, PendingAttachment};
+use crate::status::{CacheStats, DriveView, LeaseStatus, LinkStatus, PendingAttachment};
 use proto::control::{DriveStatus, SessionStatus};
 use proto::handshake::Identity;
 use proto::message::{RequestFrame, ResyncAttempt};
@@ -43,6 +44,7 @@ pub struct Node {
     fair_share: FairShare,
     endpoints: Endpoints,
     leases: Leases,
+    read_cache: ReadCache,
     drives: Drives,
     resyncs: Resyncs,
     usage_scans: UsageScans,
@@ -67,6 +69,7 @@ impl Node {
             fair_share: FairShare::default(),
             endpoints: Endpoints::new(),
             leases: Leases::new(params.node, now),
+            read_cache: ReadCache::new(params.cluster),
             drives: Drives::new(),
             resyncs: Resyncs::default(),
             usage_scans: UsageScans::default(),
@@ -104,8 +107,10 @@ impl Node {
     /// Panics if the event reuses the handle of a drive or the id of an export that is still in use.
     pub fn handle(&mut self, now: Time, event: Event) {
         self.cached_deadline = None;
-        self.outbox.needs_maintenance |=
-            !matches!(event, Event::Io { .. } | Event::Guest { .. } | Event::IterationEnd);
+        self.outbox.needs_maintenance |= !matches!(
+            event,
+            Event::Io { .. } | Event::Guest { .. } | Event::SharedCacheValues { .. } | Event::IterationEnd
+        );
         match event {
             Event::AddDrive(params) => {
                 let index = self.drives.add(now, &self.params, params, &mut self.outbox);
@@ -137,6 +142,11 @@ impl Node {
                 self.with_attachments(now, |attachments, cx| {
                     attachments.on_guest_request(cx, export, request)
                 });
+            }
+            Event::CacheSettings(settings) => self.read_cache.configure(now, settings),
+            Event::SharedCacheValues { token, values } => {
+                self.read_cache.on_shared_values(now, token, &values);
+                self.drain_read_cache(now);
             }
             Event::Wake => {}
             Event::IterationEnd => self.end_iteration(now),
@@ -172,6 +182,7 @@ impl Node {
             self.attachments.next_wake(self.metad.has_leader(), &self.verifications),
             self.leases.next_wake(),
             self.links.next_wake(),
+            self.read_cache.next_wake(),
             self.resyncs.next_wake(),
             self.metad.next_wake(),
             self.usage_scans.next_wake(),
@@ -248,6 +259,9 @@ impl Node {
             self.close_link(now, link);
         }
         self.answer_handshakes(now);
+        // This precedes the readers' timeouts, so that a reader that retries does not join a fetch that has timed out.
+        self.read_cache.maintain(now);
+        self.drain_read_cache(now);
         self.drives.wake_due(now, &mut self.outbox);
         self.attachments.wake_due(now, &mut self.outbox);
         self.run_tasks(now);
@@ -353,8 +367,28 @@ impl Node {
         }
         if node == self.params.node {
             self.serve(now, source, node, frame);
+        } else if self.read_cache.accepts(&frame) {
+            self.read_cache.read(now, node, frame);
+            self.drain_read_cache(now);
         } else {
             self.links.request(now, node, frame);
+        }
+    }
+
+    /// Routes the output of the read cache.
+    fn drain_read_cache(&mut self, now: Time) {
+        while let Some(output) = self.read_cache.poll() {
+            match output {
+                read_cache::Output::Request { node, frame } => {
+                    if !self.links.request(now, node, frame) {
+                        self.read_cache.on_link_down(node);
+                    }
+                }
+                read_cache::Output::Reply { node, frame } => {
+                    self.attachments.route_reply(now, node, frame, &mut self.leases, &mut self.outbox);
+                }
+                read_cache::Output::Effect(effect) => self.outbox.emit(effect),
+            }
         }
     }
 }
@@ -384,6 +418,11 @@ impl Node {
     /// Returns the store of the drive with this id if the drive is serving.
     pub fn serving_store(&self, drive: DriveId) -> Option<&Store> {
         self.drives.serving_store(drive)
+    }
+
+    /// Returns the size and the counters of the read cache.
+    pub fn cache_stats(&self) -> CacheStats {
+        self.read_cache.stats()
     }
 
     /// Describes the attachments that are waiting for metad to grant a session.

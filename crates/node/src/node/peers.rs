@@ -101,6 +101,7 @@ impl Node {
         if dialled {
             self.leases.on_outgoing_link_down(peer);
             self.attachments.on_link_down(&mut self.outbox, peer);
+            self.read_cache.on_link_down(peer);
             self.resyncs.on_source_lost(peer);
             self.outbox.notice(Notice::LinkDown { node: peer });
         }
@@ -127,7 +128,11 @@ impl Node {
             }
             Reply::Revoke { branches } => self.on_leases_revoked(node, branches),
             Reply::Busy if frame.token == 0 => self.fair_share.restrict(now, frame.branch),
-            // Only sessions and snapshot readers time their reads out.
+            _ if frame.token >= token::CACHE_BASE => {
+                self.read_cache.on_reply(now, node, &frame);
+                self.drain_read_cache(now);
+            }
+            // Resyncs and remote attachments do not time their reads out.
             Reply::Queued if frame.token >= token::RESYNC_BASE => {}
             // Replies that name a drive come from a store, which also uses tokens of its own.
             _ if frame.token >= token::NODE_BASE => {

@@ -422,6 +422,7 @@ impl Cluster {
                 self.seen.drive_failures.push((id, failure));
             }
             Effect::DriveMounted { .. } | Effect::ExportReconnect { .. } => {}
+            Effect::SharedCacheGet { .. } | Effect::SharedCachePut { .. } => {}
         }
     }
 
