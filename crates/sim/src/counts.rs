@@ -68,6 +68,7 @@ counted! {
         RetentionListLate = "retention list delayed",
         RetentionListLost = "retention list lost",
         RetentionListDuplicated = "retention list duplicated",
+        SharedCacheSlow = "shared cache slow",
     }
 }
 
@@ -98,6 +99,8 @@ counted! {
         Clones = "LIN, initial contents of clones",
         Repair = "REPAIR",
         Placed = "PLACED",
+        Cached = "LIN and VIEWS, blocks from a read cache",
+        SharedCache = "LIN and VIEWS, blocks from the shared cache",
     }
 }
 

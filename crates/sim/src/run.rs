@@ -79,6 +79,9 @@ pub fn run(seed: u64, options: Options) -> Outcome {
     if options.bugs == Bugs::default() || options.bugs.volume.own_key_for_parent {
         scenario.add_encryption(options.bugs.volume.own_key_for_parent);
     }
+    if options.bugs == Bugs::default() {
+        scenario.add_cache();
+    }
     if options.steps {
         println!("{scenario:#?}");
     }

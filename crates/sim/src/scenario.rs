@@ -74,6 +74,8 @@ pub struct Scenario {
     pub pools: Option<Pools>,
     /// The share of volumes and clones that are encrypted, in permille, if any are.
     pub encryption: Option<u64>,
+    /// Set if the nodes have a read cache.
+    pub cache: Option<node::CacheSettings>,
 }
 
 /// The parameters of a scenario with pools.
@@ -247,6 +249,22 @@ impl Scenario {
         self.encryption = (rng.permille(400) || always).then(|| rng.pick(&[500, 1000]));
     }
 
+    /// Gives the nodes of some scenarios a read cache, often one that is too small for the data.
+    pub fn add_cache(&mut self) {
+        let mut rng = Rng::new(self.seed ^ 0xcac4e);
+        self.cache = rng.permille(600).then(|| node::CacheSettings {
+            limits: cache::Limits {
+                max_bytes: rng.pick(&[256 << 10, 4 << 20, 128 << 20]),
+                max_entries: rng.pick(&[5, 1_000_000, 1_000_000]),
+                ttl: Span::secs(rng.pick(&[2, 3600, 3600])),
+                compress: rng.permille(300),
+            },
+            read_ahead_bytes: rng.pick(&[0, 128 << 10, 1 << 20]),
+            namespace: 0,
+            shared: rng.permille(500),
+        });
+    }
+
     #[expect(clippy::too_many_lines, reason = "one line per parameter, in the order of the draws")]
     fn draw_with_unlimited_network(seed: u64, nodes: Option<usize>, focus: Focus) -> Scenario {
         let mut rng = Rng::new(seed);
@@ -314,6 +332,7 @@ impl Scenario {
             discard: draw_discard(seed),
             pools: None,
             encryption: None,
+            cache: None,
             operator: OperatorMix {
                 snapshots,
                 groups,

@@ -53,6 +53,8 @@ impl World {
                 }
                 self.send_to_metad(host, run_id, token, request);
             }
+            Effect::SharedCacheGet { token, names } => self.shared_cache_get(host, run_id, token, &names),
+            Effect::SharedCachePut { entries } => self.shared_cache_put(entries),
             Effect::ExportOpened { export, info } => self.export_opened(host, run_id, export, info.geometry),
             Effect::ExportRefused { export, error } => self.export_refused(host, run_id, export, &error),
             Effect::ExportClosed { export } => self.export_closed(host, run_id, export),

@@ -1,8 +1,10 @@
 //! The simulated environment of the production state machines.
 //!
 //! Each `host` has a clock, some `disk`s and at most one `process`. `effects` performs a node's effects against
-//! the drives, the data network (`net`) and `metad`. `inspect` exposes the nodes' internal state to the checks.
+//! the drives, the data network (`net`) and `metad`. `cache` configures their read caches. `inspect`
+//! exposes the nodes' internal state to the checks.
 
+pub mod cache;
 pub mod disk;
 pub mod effects;
 pub mod host;

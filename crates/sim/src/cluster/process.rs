@@ -70,6 +70,7 @@ impl World {
         self.cache_lost(host, &lost);
         self.trace.step(now, 6, host as u64, || format!("n{}: process started", host + 1));
         self.metad_connected(host, run_id);
+        self.configure_cache(host);
         if after_power_loss && self.phase == Phase::Faults && self.rng.permille(EARLY_CRASH_PERMILLE) {
             // Restart again before a session has resolved the replicas in doubt.
             let after = self.rng.pick(&[10, 100, 400, 1500]);

@@ -127,6 +127,7 @@ impl World {
         self.check_same();
         self.complete_images();
         self.check_some_views();
+        self.check_caches();
         match self.phase {
             Phase::Recovery { until } => {
                 self.use_all_drives();

@@ -20,6 +20,9 @@ pub fn event(e: &Event) -> String {
         Event::Guest { export, request } => {
             format!("guest on {export}: {:?} {:?}", request.ticket, request.op)
         }
+        Event::SharedCacheValues { token, values } => {
+            format!("shared cache #{token}: {} of {} found", values.iter().flatten().count(), values.len())
+        }
         other => format!("{other:?}"),
     }
 }
@@ -62,6 +65,8 @@ pub fn code(e: &Event) -> u64 {
         Event::Wake => 11 << 32,
         Event::IterationEnd => 12 << 32,
         Event::Shutdown => 13 << 32,
+        Event::CacheSettings(_) => 14 << 32,
+        Event::SharedCacheValues { token, .. } => 15 << 32 ^ *token,
     }
 }
 
@@ -78,6 +83,8 @@ pub fn effect(e: &Effect) -> String {
             format!("send {} bytes on {link:?}:{}", bytes.len(), frames(bytes))
         }
         Effect::Meta { token, request: MetaRequest::Heartbeat { .. } } => format!("meta {token}: heartbeat"),
+        Effect::SharedCacheGet { token, names } => format!("shared cache #{token}: get {}", names.len()),
+        Effect::SharedCachePut { entries } => format!("shared cache: put {}", entries.len()),
         other => format!("{other:?}"),
     }
 }
@@ -108,6 +115,8 @@ pub fn effect_code(e: &Effect) -> u64 {
         Effect::DriveMounted { .. } => 13 << 60,
         Effect::DriveFailed { .. } => 14 << 60,
         Effect::Stopped => 15 << 60,
+        Effect::SharedCacheGet { token, .. } => *token,
+        Effect::SharedCachePut { entries } => entries.len() as u64,
         Effect::ExportContinued { .. } | Effect::Notice(_) => 0,
     }
 }

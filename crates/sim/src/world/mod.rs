@@ -13,6 +13,7 @@ mod setup;
 mod trace;
 
 use crate::bugs::Bugs;
+use crate::cluster::cache::Caches;
 use crate::cluster::disk::{Disk, DiskLatency};
 use crate::cluster::effects::node_of;
 use crate::cluster::host::{Clock, Host, Input, Interruption};
@@ -176,6 +177,7 @@ pub struct World {
     pub volumes: Vec<Volume>,
     /// The data key of each encrypted volume, by name.
     pub keys: proto::Map<String, proto::keys::DataKeyId>,
+    pub caches: Caches,
     pub checker: Checker,
     pub damage: DamageTracker,
     pub properties: PropertyState,
@@ -220,6 +222,7 @@ impl World {
             metad: Metad::new(&scenario, bugs.meta, rng.fork()),
             queue: Queue::default(),
             hosts,
+            caches: Caches::default(),
             checker: Checker::default(),
             damage: DamageTracker::default(),
             properties: PropertyState::default(),
