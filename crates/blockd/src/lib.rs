@@ -15,6 +15,7 @@
 //!   metad, the admin API and signals.
 //! - The **monitoring** thread ([`monitoring`]) serves the metrics over HTTPS, and tests the links and drives on request.
 //! - Short-lived threads find, open and lock drives ([`device`]) and then hand them to the shard.
+//! - Two threads talk to Redis, if the read cache is shared.
 //! - One thread per drive executes its discards.
 //! - One thread per connected hypervisor handles its vhost-user messages ([`export::vhost_user`]).
 //!

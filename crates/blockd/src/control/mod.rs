@@ -5,6 +5,7 @@
 //! messages to the shard's mailbox. Neither side touches the other's state.
 
 pub mod admin;
+pub(crate) mod cache;
 mod change_bases;
 mod devices;
 pub mod enrollment;
@@ -174,6 +175,20 @@ pub enum ToShard {
         /// The outcome.
         result: IoResult,
     },
+    /// Change the settings of the read cache.
+    Cache {
+        /// The settings.
+        settings: node::CacheSettings,
+        /// The client for the shared cache, if there is one.
+        redis: Option<rediscache::Redis>,
+    },
+    /// A lookup in the shared cache has ended.
+    SharedCacheValues {
+        /// The token of the lookup.
+        token: u64,
+        /// The authentic values.
+        values: rediscache::Values,
+    },
     /// Stop reporting a drive that failed to mount, because it was removed from the cluster.
     ForgetDrive(DriveId),
     /// Run a function on the exports.
@@ -227,6 +242,8 @@ pub struct Status {
     pub iterations: u64,
     /// `io_uring_enter` calls since startup.
     pub enter_calls: u64,
+    /// The state of the read cache.
+    pub cache: api::v1::CacheStats,
 }
 
 /// The exports of one volume or snapshot, summed up.

@@ -7,7 +7,7 @@ use crate::counters::{IoCounters, Kind, Totals};
 use crate::export::statistics::Series;
 use crate::net::PeerTraffic;
 use api::telemetry::LATENCY_BOUNDS_US;
-use api::v1::DeviceHealth;
+use api::v1::{CacheStats, DeviceHealth};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use daemon::metrics::Value::{Counter, FloatCounter, FloatGauge, Gauge};
@@ -75,7 +75,19 @@ fn render(
     add_device_health(&mut page, drives, snapshot);
     add_links(&mut page, node, status, snapshot);
     add_sessions(&mut page, status, &snapshot.sessions);
+    add_cache(&mut page, &status.cache);
     page.render()
+}
+
+fn add_cache(page: &mut Page, cache: &CacheStats) {
+    page.add("blockd_cache_bytes", "Memory that the read cache uses", Gauge(cache.bytes));
+    page.add("blockd_cache_entries", "Entries in the read cache", Gauge(cache.entries));
+    let mut counter = |name, help, total| page.add(name, help, Counter(total));
+    counter("blockd_cache_hit_bytes", "Bytes served without a fetch of their own", cache.hit_bytes);
+    counter("blockd_cache_fetched_bytes", "Bytes fetched from other nodes", cache.fetched_bytes);
+    counter("blockd_cache_evictions", "Entries dropped because of a limit", cache.evictions);
+    counter("blockd_cache_redis_hit_bytes", "Bytes that Redis has supplied", cache.redis_hit_bytes);
+    counter("blockd_cache_redis_errors", "Failed or unauthentic exchanges with Redis", cache.redis_errors);
 }
 
 fn seconds(nanos: u64) -> f64 {

@@ -6,7 +6,7 @@
 use super::locked;
 use super::window::Windows;
 use crate::control::member::{ClusterSnapshot, Member};
-use crate::control::{Status, ToShard, pools};
+use crate::control::{Status, ToShard, cache, pools};
 use crate::net::PeerTraffic;
 use api::telemetry::REPORT_INTERVAL;
 use api::v1::{LinkActivity, NodeReport, SpaceReport};
@@ -29,7 +29,7 @@ pub async fn run(member: Arc<Member>, windows: Arc<Mutex<Windows>>, metrics_addr
     member.wait_until_registered().await;
     let mut ticks = tokio::time::interval(REPORT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let (mut previous, mut space) = (None, Space::default());
+    let (mut previous, mut space, mut cache_settings) = (None, Space::default(), None);
     loop {
         ticks.tick().await;
         let Some(status) = member.shard_status().await else { continue };
@@ -40,6 +40,9 @@ pub async fn run(member: Arc<Member>, windows: Arc<Mutex<Windows>>, metrics_addr
         report.wall_ms = daemon::wall_ms();
         if let Some(response) = member.metad.report(report).await {
             space.is_delivered = !response.needs_space;
+            if let Some(settings) = response.cache.filter(|new| cache_settings.as_ref() != Some(new)) {
+                cache::apply(member.shard(), cache_settings.insert(settings));
+            }
             pools::reconcile(&member, response.drives).await;
         }
     }
@@ -86,6 +89,7 @@ fn measure(
         certificate_expires_ms: member.metad.tls().credential().certificate().expires_ms(),
         cpu_cores: per_second(cpu.saturating_sub(previous.cpu).as_secs_f64()),
         memory_bytes: daemon::process::Usage::now().map_or(0, |usage| usage.resident_bytes),
+        cache: Some(status.cache),
         ..NodeReport::default()
     }
 }

@@ -1,6 +1,6 @@
 //! The interface between the shard and the state machine that it drives.
 
-use node::{DriveView, Effect, Event, LinkId, Node, PendingAttachment};
+use node::{CacheStats, DriveView, Effect, Event, LinkId, Node, PendingAttachment};
 use proto::{BranchId, DriveId, Time};
 use std::collections::BTreeMap;
 
@@ -24,6 +24,8 @@ pub trait StateMachine {
     fn session_names(&self) -> BTreeMap<BranchId, String>;
     /// Returns the branch and the bytes of each replica on a drive that is not empty, or `None` unless it is serving.
     fn replica_sizes(&self, drive: DriveId) -> Option<Vec<(BranchId, u64)>>;
+    /// Returns the size and the counters of the read cache.
+    fn cache_stats(&self) -> CacheStats;
 }
 
 impl StateMachine for Node {
@@ -54,5 +56,8 @@ impl StateMachine for Node {
     }
     fn replica_sizes(&self, drive: DriveId) -> Option<Vec<(BranchId, u64)>> {
         Some(self.serving_store(drive)?.replica_sizes().collect())
+    }
+    fn cache_stats(&self) -> CacheStats {
+        Node::cache_stats(self)
     }
 }

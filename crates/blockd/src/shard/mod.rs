@@ -13,6 +13,7 @@ pub mod drives;
 pub mod machine;
 pub mod mailbox;
 mod notice;
+mod shared_cache;
 
 use crate::clients::Clients;
 use crate::control::{Status, ToControl, ToShard};
@@ -30,6 +31,7 @@ use node::{Effect, Event, LinkId};
 use proto::access::AccessList;
 use proto::control::WatchUpdate;
 use proto::{DriveId, NodeId, Span, Time};
+use shared_cache::SharedCache;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -113,6 +115,7 @@ pub struct Shard<C> {
     links: Links,
     exports: Exports,
     drives: Drives,
+    shared_cache: SharedCache,
     listeners: Vec<Listener>,
     mailbox: Mailbox<ToShard>,
     /// The mailbox's eventfd.
@@ -151,6 +154,7 @@ impl<C: StateMachine> Shard<C> {
             links: Links::default(),
             exports: Exports::default(),
             drives: Drives::default(),
+            shared_cache: SharedCache::default(),
             listeners: Vec::new(),
             mailbox,
             mail,
@@ -447,6 +451,13 @@ impl<C: StateMachine> Shard<C> {
                 self.deliver(now, Event::AddDrive(params));
             }
             ToShard::Discarded { handle, io, result } => self.deliver(now, Event::Io { handle, io, result }),
+            ToShard::Cache { settings, redis } => {
+                self.shared_cache.replace(redis);
+                self.deliver(now, Event::CacheSettings(settings));
+            }
+            ToShard::SharedCacheValues { token, values } => {
+                self.deliver(now, Event::SharedCacheValues { token, values });
+            }
             ToShard::ForgetDrive(drive) => self.drives.forget(drive),
             ToShard::Status(reply) => reply(self.status(now)),
             ToShard::ReplicaSizes(drive, reply) => reply(self.machine.replica_sizes(drive)),
@@ -487,6 +498,10 @@ impl<C: StateMachine> Shard<C> {
                     self.links.close(&mut self.ring, link);
                 }
                 Effect::Meta { token, request } => (self.control)(ToControl::Meta { token, request }),
+                Effect::SharedCacheGet { token, names } => {
+                    self.shared_cache.get(self.mailbox.sender(), token, names)
+                }
+                Effect::SharedCachePut { entries } => self.shared_cache.put(entries),
                 Effect::ExportOpened { export, info } => self.exports.opened(&mut self.ring, export, info),
                 Effect::ExportRefused { export, error } => {
                     self.exports.refused(&mut self.ring, export, error)
@@ -543,6 +558,7 @@ impl<C: StateMachine> Shard<C> {
             link_bytes_out: self.links.bytes_out,
             iterations: self.iterations,
             enter_calls: self.ring.enter_calls,
+            cache: self.shared_cache.stats(self.machine.cache_stats()),
         }
     }
 }

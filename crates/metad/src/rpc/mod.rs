@@ -4,6 +4,7 @@
 //! membership and backups are handled here, because they lie outside the replicated state.
 
 pub mod backup;
+mod cache;
 mod catalog;
 pub mod cluster;
 pub mod convert;

@@ -2,8 +2,8 @@
 
 use super::cluster::refused;
 use super::leadership::Leadership;
-use super::pools;
 use super::provisioning::NbdAddresses;
+use super::{cache, pools};
 use crate::access::gate;
 use crate::driver::{Driver, ShuttingDown};
 use crate::monitoring::{Observer, settings};
@@ -255,9 +255,9 @@ impl NodeService for NodeRpc {
         self.leadership.check()?;
         let node = gate::node()?;
         let response = self.observer.record(node, request.into_inner());
-        let drives =
-            self.driver.read(move |state| pools::drive_records(state, node)).await.map_err(shutting_down)?;
-        Ok(Response::new(v1::ReportResponse { drives, ..response }))
+        let read = self.driver.read(move |state| (pools::drive_records(state, node), cache::settings(state)));
+        let (drives, cache) = read.await.map_err(shutting_down)?;
+        Ok(Response::new(v1::ReportResponse { drives, cache: Some(cache), ..response }))
     }
 
     type ExaminationsStream = ReceiverStream<Result<v1::ExaminationOrder, Status>>;

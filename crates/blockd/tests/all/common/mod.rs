@@ -144,6 +144,9 @@ impl StateMachine for FakeNode {
     fn session_names(&self) -> std::collections::BTreeMap<BranchId, String> {
         std::collections::BTreeMap::new()
     }
+    fn cache_stats(&self) -> node::CacheStats {
+        node::CacheStats::default()
+    }
     fn replica_sizes(&self, _: DriveId) -> Option<Vec<(BranchId, u64)>> {
         None
     }
