@@ -1,5 +1,6 @@
 //! Operations on volumes and snapshots.
 
+mod cache;
 mod clones;
 mod copies;
 mod images;
