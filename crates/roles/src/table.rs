@@ -17,6 +17,8 @@ pub const PROTECT: &str = "protect snapshots";
 pub const SET_LIMITS: &str = "change the limits of a project or of its volumes";
 /// Renaming or restoring a volume into another project, whose limits and members then apply to it.
 pub const CHANGE_PROJECT: &str = "move a volume into or out of a project";
+/// Cloning a project's volume to a name outside that project, where other users can read it.
+pub const COPY_OUT: &str = "clone a volume out of its project";
 /// Cancelling a job that works on nodes or drives.
 pub const CANCEL_CLUSTER_JOB: &str = "cancel a drain or a balance job";
 /// Reading a daemon's recent log.
@@ -79,6 +81,8 @@ const TABLE: &[(Callers, &[&str])] = &[
         "RenameSnapshot", "DeleteSnapshot", "ProtectSnapshot", "LabelSnapshot", SHRINK, PROTECT,
     ]),
     (CLUSTER_OPERATORS, &["CreatePolicy", "DeletePolicy"]),
+    // A provisioner can read the volumes that it may clone.
+    (ADMIN | PROVISIONER, &[COPY_OUT]),
     (ALL_ADMINS, &[
         "PurgeVolume", "AcceptLoss", "PlanAcceptStale", "AcceptStale", "SetQuota", "SetProject", ERASE, FORCE,
     ]),
@@ -113,6 +117,9 @@ const TABLE: &[(Callers, &[&str])] = &[
         "GET /metrics", "GET /prometheus/targets", "POST /api/v1/session", "DELETE /api/v1/session",
         "GET /api/v1/overview", "GET /api/v1/stream", "GET /api/v1/history/io", "GET /api/v1/history/capacity",
         "GET /api/v1/nodes", "GET /api/v1/drives", "GET /api/v1/jobs", "GET /api/v1/events", "GET /api/v1/keys",
+        "GET /api/v1/repositories", "GET /api/v1/backups", "GET /api/v1/backups/{repository}/{volume}",
+        "GET /api/v1/backup-policies", "GET /api/v1/drills", "GET /api/v1/standbys", "GET /api/v1/tiers",
+        "GET /api/v1/tasks", "GET /api/v1/tasks/{task}",
     ]),
     (ALL_OPERATORS, &[
         "POST /api/v1/volumes", "DELETE /api/v1/volumes/{volume}", "POST /api/v1/volumes/{volume}/grow",
@@ -128,7 +135,7 @@ const TABLE: &[(Callers, &[&str])] = &[
         "PUT /api/v1/projects/{project}", "DELETE /api/v1/projects/{project}",
         "PUT /api/v1/classes/{class}", "PATCH /api/v1/classes/{class}", "DELETE /api/v1/classes/{class}",
         "POST /api/v1/pools/{pool}/drives", "DELETE /api/v1/pools/{pool}", "GET /api/v1/audit",
-        "POST /api/v1/keys/rotate",
+        "POST /api/v1/keys/rotate", "POST /api/v1/backups", "POST /api/v1/restores", "POST /api/v1/tasks/{task}/cancel",
     ]),
 
     // Between daemons.

@@ -8,7 +8,7 @@ use crate::state::model::{Job, JobKind};
 use crate::state::pools::PoolRequest;
 use proto::names::project_of;
 use proto::{JobId, VolumeId};
-use roles::table::{CANCEL_CLUSTER_JOB, CHANGE_PROJECT, ERASE, FORCE, PROTECT, SET_LIMITS, SHRINK};
+use roles::table::{CANCEL_CLUSTER_JOB, CHANGE_PROJECT, COPY_OUT, ERASE, FORCE, PROTECT, SET_LIMITS, SHRINK};
 
 /// Something that a request names.
 pub(super) enum Object<'a> {
@@ -113,7 +113,9 @@ pub(super) fn privileges(state: &MetaState, request: &AdminRequest) -> impl Iter
             .and(Some(CHANGE_PROJECT)),
         _ => changes_limits(state, request).then_some(SET_LIMITS),
     };
-    uses_force.then_some(FORCE).into_iter().chain(other)
+    let copies_out = matches!(request, AdminRequest::VolumeClone { source, name, .. }
+        if project_of(source).is_some_and(|project| project_of(name) != Some(project)));
+    uses_force.then_some(FORCE).into_iter().chain(other).chain(copies_out.then_some(COPY_OUT))
 }
 
 /// Returns false for a `SetVolume` call, unless it changes only the I/O limits of a volume that the caller `owns`.

@@ -9,6 +9,7 @@ use crate::state::MetaState;
 use crate::state::rows::Key;
 use proto::VolumeId;
 use proto::access::{AccessList, Grant, UserAccess};
+use proto::names::project_of;
 use roles::Role;
 use roles::table::OPEN_WITHOUT_GRANT;
 use std::collections::BTreeMap;
@@ -72,6 +73,11 @@ impl MetaState {
     fn effective_grants(&self, name: &str, user: &User) -> BTreeMap<VolumeId, bool> {
         let (mut grants, rights) =
             (self.access.grants.get(name).cloned().unwrap_or_default(), user.role.rights());
+        if let Some(project) = rights.project.as_deref().filter(|_| rights.role == Role::Provisioner) {
+            // It received most of its grants by creating the volumes, and nobody would think of revoking them.
+            let project_of = |volume: &VolumeId| project_of(&self.volumes.get(volume)?.name);
+            grants.retain(|volume, _| project_of(volume) == Some(project));
+        }
         if let Some(project) = rights.project.as_ref().filter(|_| rights.allow(OPEN_WITHOUT_GRANT)) {
             grants.extend(self.volumes_of_project(project).map(|volume| (volume, false)));
         }

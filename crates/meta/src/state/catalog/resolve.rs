@@ -204,7 +204,8 @@ impl MetaState {
     /// Determines the settings of the new volume `name`. `class` is `None` if the request leaves the replication
     /// settings to `source`, which is the volume that it clones.
     ///
-    /// Within a project, a clone without a class of its own is configured like its source.
+    /// Within a project, a clone without a class of its own is configured like its source. Any clone there keeps the
+    /// source's own limits, so that choosing a class does not lift them.
     pub(crate) fn resolve_new(
         &self,
         name: &str,
@@ -227,6 +228,9 @@ impl MetaState {
             && model.is_none()
         {
             initial.insert(Property::Class, (class.clone(), source));
+        }
+        if let Some(source) = source.filter(|source| project_of(name).is_some() && is_sibling(source)) {
+            local.extend(self.own_limits(source).filter(|(limit, _)| !config.properties.contains_key(limit)));
         }
         local.extend(initial.iter().map(|(property, (value, _))| (*property, value.clone())));
 
@@ -268,6 +272,12 @@ impl MetaState {
         });
         let entry = Entry { local, initial, labels: config.labels.clone(), expiry: None };
         Ok(Resolved { class, placement, policy, expires_after_ms, entry, key })
+    }
+
+    /// Returns the limits that are set on the volume itself.
+    fn own_limits(&self, volume: VolumeId) -> impl Iterator<Item = (Property, Value)> {
+        let local = self.catalog_entry(volume).into_iter().flat_map(|entry| entry.local.clone());
+        local.filter(|(property, _)| property.is_limit())
     }
 
     /// Returns `base` with the placement properties that `get` yields.

@@ -168,7 +168,10 @@ fn all_cases() -> Vec<(&'static str, String, Vec<u8>)> {
     let mut cases =
         Vec::from_iter(inside.map(|(call, callers, request)| (call, callers.to_owned(), request)));
     for (call, callers, request) in ["lab2/v", "lab"].into_iter().flat_map(volume_calls) {
+        let copies_out =
+            call == "CloneVolume" && v1::CloneVolumeRequest::decode(&*request).unwrap().source.contains('/');
         let unconfined = callers.split(' ').filter(|caller| !caller.contains(':'));
+        let unconfined = unconfined.filter(|caller| !(copies_out && *caller == "operator"));
         cases.push((call, Vec::from_iter(unconfined).join(" "), request));
     }
 

@@ -46,6 +46,7 @@ fn members_see_and_open_only_their_project_and_the_audit_log_proves_it() -> Resu
     check_nbd(&cluster)?;
     check_http(&cluster)?;
     check_audit(&cluster)?;
+    check_boundaries(&cluster)?;
     cluster.destroy()
 }
 
@@ -77,6 +78,31 @@ fn check_commands(cluster: &Cluster) -> Result<()> {
     let jobs = as_user(cluster, "eve", "--format json job list")?.success()?.json()?;
     assert_eq!(jobs.strings("jobs", "target")?, ["volume lab/child"]);
     as_user(cluster, "eve", "volume delete lab/child")?.error_code("E2101").map(drop)
+}
+
+/// Tries the indirect ways in which data or a user could leave a project, or a volume could lose its limits.
+fn check_boundaries(cluster: &Cluster) -> Result<()> {
+    cluster.ctl("user create op --role operator --output op")?;
+    as_user(cluster, "op", "volume clone secret/base@s lab/leak")?.error_code("E2101")?;
+    cluster.refused("user create bob --role admin --output bob --replace", "E1921")?;
+    cluster.refused("token create ci --role operator --replace", "E1921")?;
+
+    cluster.ctl("volume set lab/db iops=1234")?;
+    as_user(cluster, "bob", "volume clone lab/db@s lab/fast --class standard")?.success()?;
+    ensure!(cluster.ctl("volume get lab/fast")?.contains("1234"), "the clone has lost its source's limit");
+    cluster.ctl("project set lab quota=1GiB")?;
+    let file = cluster.path("lab.yaml");
+    std::fs::write(&file, "projects:\n  lab:\n    quota: 1GiB\n    class: standard\n")?;
+    as_user(cluster, "bob", &format!("apply -f {}", file.display()))?.success()?;
+
+    cluster.ctl("user create k8s --role provisioner --project lab --output k8s")?;
+    as_user(cluster, "k8s", "volume create lab/pvc --size 4MiB")?.success()?;
+    as_user(cluster, "k8s", "volume list")?.success()?.mentions(&["lab/pvc"])?;
+    cluster.ctl("volume rename lab/pvc secret/pvc")?;
+    as_user(cluster, "k8s", "volume create lab/next --size 4MiB")?.success()?;
+    eventually(60, || write(&tls_uri(cluster, "k8s", "lab/next")?, &[7; 4096]))?;
+    ensure!(open(&tls_uri(cluster, "k8s", "secret/pvc")?).is_err(), "the grant has left the project");
+    Ok(())
 }
 
 fn check_nbd(cluster: &Cluster) -> Result<()> {
