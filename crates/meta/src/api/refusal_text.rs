@@ -437,6 +437,13 @@ impl AdminRefusal {
             AdminRefusal::HasSnapshots { name, .. } => {
                 format!("delete them, or: blockctl volume delete {name} --with-snapshots")
             }
+            AdminRefusal::TrashedHasClones { clones, .. } | AdminRefusal::HasClones { clones, .. }
+                if clones.iter().any(|clone| clone.contains("not adopted")) =>
+            {
+                "a volume that is not adopted may be the only copy of newer data: look at it first with blockctl \
+                 cluster orphans, and adopt it with blockctl cluster adopt BRANCH --as NAME"
+                    .into()
+            }
             AdminRefusal::TrashedHasClones { .. } => {
                 "it is purged automatically once its clones are gone: delete them, or run blockctl \
                  volume flatten CLONE (for a clone in the trash: blockctl volume purge CLONE)"

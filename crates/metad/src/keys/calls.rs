@@ -19,7 +19,7 @@ use tonic::{Response, Status};
 const KEYS_PER_COMMAND: usize = 1000;
 
 fn unavailable(cause: &str) -> Status {
-    let fix = "blockctl key status; docs/guides/encryption.md describes the key file";
+    let fix = "blockctl key status; if there is no key file yet, create it with blockctl key generate";
     refuse(2800, exit::PRECONDITION, ["The wrapping key is unavailable", cause, fix])
 }
 

@@ -15,6 +15,7 @@ use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
 use crate::state::event::EventKind;
+use crate::state::keys::KeyRefusal;
 use crate::state::model::ClassChange;
 use crate::state::pools::Placement;
 use crate::state::rows::Key;
@@ -239,6 +240,12 @@ impl MetaState {
                 _ => edit(&mut entry.local, &[(property, value.clone())].into()),
             }
             entry.initial.remove(&property);
+        }
+        if config.properties.contains_key(&Property::Class)
+            && let Some(source) = self.layers(&name, Some(&entry.local)).requirement()
+            && !self.is_fully_encrypted(volume)
+        {
+            return Err(KeyRefusal::Required { name, source }.into());
         }
         // This is the last step that can fail.
         if change != ClassChange::default() {

@@ -30,14 +30,22 @@ impl MetaState {
             layers.get(Property::Encryption).map(|(value, origin)| (value.name() != Some(OFF), origin));
         let is_declined = setting == Some((false, Source::Local));
         let inherits = source.is_some_and(|source| self.key_of_volume(source).is_some());
+        let reads_plaintext = source.is_some_and(|source| !self.is_fully_encrypted(source));
         match layers.requirement() {
-            Some(source) if is_declined => Err(KeyRefusal::Required { name: name.into(), source }),
+            Some(source) if is_declined || reads_plaintext => {
+                Err(KeyRefusal::Required { name: name.into(), source })
+            }
             None if inherits && is_declined => Err(KeyRefusal::SourceEncrypted { name: name.into() }),
             required => {
                 let chosen = setting.filter(|(is_on, _)| *is_on).map(|(_, origin)| origin);
                 Ok(chosen.or(required).or(inherits.then_some(Source::Local)))
             }
         }
+    }
+
+    /// Returns whether all data of the volume is encrypted, including the data that it inherits.
+    pub(super) fn is_fully_encrypted(&self, volume: VolumeId) -> bool {
+        self.key_of_volume(volume).is_some() && !self.inherits_plaintext(volume)
     }
 
     /// Refuses to give an unencrypted volume the name `name` if the project of that name requires encryption.
@@ -48,7 +56,7 @@ impl MetaState {
 
     /// Refuses to make a project require encryption while it has unencrypted volumes.
     pub(super) fn check_all_encrypted(&self, project: &str) -> Result<(), KeyRefusal> {
-        let plain = self.volumes_of_project(project).filter(|volume| self.key_of_volume(*volume).is_none());
+        let plain = self.volumes_of_project(project).filter(|volume| !self.is_fully_encrypted(*volume));
         let names = Vec::from_iter(plain.map(|volume| self.volumes[&volume].name.clone()));
         if names.is_empty() {
             return Ok(());

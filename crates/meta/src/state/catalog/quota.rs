@@ -74,14 +74,14 @@ impl MetaState {
             }
             Op::VolumeRename { volume, to: name, .. } if project_of(name) != project(volume) => {
                 self.check_new_name(name)?;
-                self.check_encrypted(name, self.key_of_volume(*volume).is_some())?;
+                self.check_encrypted(name, self.is_fully_encrypted(*volume))?;
                 self.check_change(*volume, Some(name), size(volume))
             }
             Op::VolumeRestore { volume, name } => {
                 if project_of(name) != project(volume) {
                     self.check_new_name(name)?;
                 }
-                self.check_encrypted(name, self.key_of_volume(*volume).is_some())?;
+                self.check_encrypted(name, self.is_fully_encrypted(*volume))?;
                 self.check_change(*volume, Some(name), size(volume))
             }
             Op::PolicyAttach { policy, volume } => self.check_snapshot_limit(*volume, Some(*policy)),

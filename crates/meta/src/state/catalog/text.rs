@@ -171,6 +171,10 @@ impl CatalogRefusal {
                     Property::Class | Property::Copies | Property::ExpiresAfter => {
                         "give a value instead of inherit".into()
                     }
+                    Property::Encryption => {
+                        "to encrypt it, clone it with --encrypt and flatten the clone; see docs/guides/encryption.md"
+                            .into()
+                    }
                     _ => format!("blockctl volume move {name} --help"),
                 },
             ),

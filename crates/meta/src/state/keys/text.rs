@@ -100,8 +100,10 @@ impl KeyRefusal {
             ],
             KeyRefusal::Required { name, source } => [
                 format!("Volume {name} must be encrypted"),
-                format!("{source} requires encryption"),
-                format!("leave out encryption=off; for an existing volume, {CONVERT}"),
+                format!("{source} requires encryption, also of the data that a clone inherits"),
+                "leave out encryption=off; to convert an existing volume, clone it with --encrypt to a name without \
+                 this requirement, and flatten the clone"
+                    .into(),
             ],
             KeyRefusal::SourceEncrypted { name } => [
                 format!("Volume {name} must be encrypted"),

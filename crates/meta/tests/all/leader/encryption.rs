@@ -94,6 +94,12 @@ fn no_unencrypted_volume_enters_a_project_that_requires_encryption() {
     create(&mut fleet, None, "lab/v", "class=plain", 2).unwrap();
     assert_eq!(fleet.property("lab/v", "encryption"), "on (project lab)");
     assert_eq!(fleet.configure("lab/v", "encryption=off"), Err(2702));
-    create(&mut fleet, Some("old"), "lab/converted", "", 3).unwrap();
-    assert!(fleet.show("lab/converted").inherits_plaintext && !fleet.show("lab/v").inherits_plaintext);
+    assert_eq!(create(&mut fleet, Some("old"), "lab/converted", "", 3), Err(MUST_BE_ENCRYPTED));
+    create(&mut fleet, Some("old"), "converted", "encryption=on", 3).unwrap();
+    assert!(fleet.show("converted").inherits_plaintext && !fleet.show("lab/v").inherits_plaintext);
+    let rename = AdminRequest::VolumeRename { name: "converted".into(), to: "lab/converted".into() };
+    assert_eq!(fleet.code(rename), Err(MUST_BE_ENCRYPTED));
+    fleet.define(Owner::Class, "secret", "encryption=required").unwrap();
+    assert_eq!(fleet.configure("old", "class=secret"), Err(MUST_BE_ENCRYPTED));
+    fleet.configure("lab/v", "class=secret").unwrap();
 }
