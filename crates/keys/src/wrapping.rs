@@ -226,11 +226,14 @@ impl WrappingKeys {
     /// # Errors
     /// Fails as [`wrap`](Self::wrap) and [`unwrap`](Self::unwrap) do.
     pub fn check(&self, samples: &[WrappedKey]) -> Result<(), Error> {
-        self.wrap(&[generate()])?;
-        if let Provider::Vault(key) = self.current() {
-            key.renew_token();
+        let result = self.wrap(&[generate()]).and_then(|_| self.unwrap(samples));
+        // Older keys need their tokens too, for the data keys and the exports that they have wrapped.
+        for provider in &self.providers {
+            if let Provider::Vault(key) = provider {
+                key.renew_token();
+            }
         }
-        self.unwrap(samples).map(drop)
+        result.map(drop)
     }
 }
 

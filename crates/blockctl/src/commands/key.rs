@@ -25,7 +25,8 @@ pub enum Command {
     /// Add a random wrapping key to the key file on this host, and create the file if necessary.
     ///
     /// Run this on one host only, and copy the file to all other hosts with a metad. The command needs no cluster.
-    /// The new key wraps the data keys of new volumes, and `key rotate` applies it to the existing ones.
+    /// The new key wraps the data keys of new volumes, and `key rotate` applies it to the existing ones. If the
+    /// file's newest key is in Vault, the command asks for confirmation.
     #[command(after_help = examples!("key generate", "key generate /mnt/secure/keys.toml"))]
     Generate {
         /// Key file, as in metad's `key_file` [default: /etc/blockd/keys.toml, or that of the cluster in `--dir`]
@@ -122,12 +123,14 @@ fn generate(context: &Context, file: Option<PathBuf>) -> Result<Output> {
         false => File::options().read(true).append(true).open(&path).map(drop),
     };
     access.map_err(|error| CliError::io(&file, &error))?;
+    let current = (!is_new).then(|| WrappingKeys::load(&path)).transpose().map_err(unusable)?;
     if let Some(preview) = context.preview(&format!("add a wrapping key to {file}")) {
-        return if is_new {
-            Ok(preview)
-        } else {
-            WrappingKeys::load(&path).map(|_| preview).map_err(unusable)
-        };
+        return Ok(preview);
+    }
+    if let Some(name) = current.map(|keys| keys.current_name()).filter(|name| name.starts_with("vault:")) {
+        let action =
+            format!("replace {name} by a key that is stored in {file} (`key rotate` stays with Vault)");
+        context.confirm(&action, "leave vault")?;
     }
     let name = WrappingKeys::append_generated(&path).map_err(unusable)?;
     let text = format!(
