@@ -110,6 +110,9 @@ impl Create {
         let change = context.change(&format!("create user {name}"))?;
         let users = change.control().call(v1::ListUsersRequest {}, Rpc::list_users).await?.users;
         let present = users.into_iter().find(|user| user.name == name).map(|user| user.role);
+        if let Some((role, present)) = role.as_ref().zip(present.as_ref()).filter(|_| replace) {
+            confirm_leaving_project(context, &format!("user {name}"), present, role)?;
+        }
         let role = role.or(present).unwrap_or_else(|| "admin".into());
         // Ask first, because this command may be about to replace the certificate that it uses.
         let metads = change.control().call(v1::ListMetadsRequest {}, Rpc::list_metads).await?.metads;
@@ -157,6 +160,20 @@ impl Create {
         let json = json!({"name": name, "role": role, "project": project, "output": output.display().to_string(), "files": files});
         Ok(Output::new("user.create/1", json, text))
     }
+}
+
+/// Asks for confirmation before `holder` gets a role in the whole cluster instead of one in a project, which is what a
+/// forgotten `--project` would cause.
+pub fn confirm_leaving_project(context: &Context, holder: &str, old: &str, new: &str) -> Result<()> {
+    if let ((_, Some(project)), (role, None)) = (split_role(old), split_role(new))
+        && role != Role::Nbd.as_str()
+    {
+        let action = format!(
+            "give {holder} the role {role} in the whole cluster (to keep it in its project, add --project {project})"
+        );
+        context.confirm(&action, "whole cluster")?;
+    }
+    Ok(())
 }
 
 /// Returns a role and its project as the API writes them.

@@ -1,6 +1,6 @@
 //! `blockctl token`: the tokens for the dashboard, the HTTP API and the metrics pages.
 
-use crate::commands::user::{describe_role, join_role, split_role};
+use crate::commands::user::{confirm_leaving_project, describe_role, join_role, split_role};
 use crate::context::Context;
 use crate::error::Result;
 use crate::output::{Format, Output, now_ms, table, text_if};
@@ -75,6 +75,13 @@ impl Create {
         let Create { name, role, project, ttl, replace } = self;
         let role = join_role(&role, project.as_deref())?;
         let change = context.change(&format!("create token {name} with role {}", describe_role(&role)))?;
+        if replace {
+            let tokens =
+                change.control().call(v1::ListApiTokensRequest {}, Rpc::list_api_tokens).await?.tokens;
+            if let Some(old) = tokens.iter().find(|token| token.name == name) {
+                confirm_leaving_project(context, &format!("token {name}"), &old.role, &role)?;
+            }
+        }
         let secret = pki::generate_api_token();
         let hash = pki::api_token_hash(&secret).expect("a generated token is well-formed").0.to_vec();
         let ttl_ms = ttl.map(values::millis);
