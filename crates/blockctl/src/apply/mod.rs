@@ -132,7 +132,7 @@ impl Apply {
 /// looks names up and places replicas in the real state.
 fn may_pass_later(error: &CliError, index: usize) -> bool {
     match error.code {
-        2704 | 2705 => index >= DRY_RUN_MEMORY,
+        2704 | 2705 | 2804 => index >= DRY_RUN_MEMORY,
         _ => matches!(
             error.exit,
             exit::NOT_FOUND | exit::CONFLICT | exit::STATE | exit::FULL | exit::PRECONDITION

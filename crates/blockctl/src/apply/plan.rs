@@ -29,7 +29,8 @@ pub enum Consent {
     None,
     /// It copies data between drives.
     Move,
-    /// It lowers the redundancy of a volume, stops its scheduled snapshots, or makes it expire.
+    /// It lowers the redundancy of a volume, stops its scheduled snapshots, makes it expire, or lifts a
+    /// requirement of encryption.
     Confirmation,
 }
 
@@ -232,23 +233,30 @@ impl Planner<'_> {
     ) -> Result<(), Problem> {
         let (is_dependent, new) = (self.refer_all(properties)?, properties.to_strings());
         let keys = BTreeSet::from_iter(new.keys().chain(old.into_iter().flat_map(Values::keys)));
-        let details = Vec::from_iter(keys.into_iter().filter_map(|key| {
-            let (old, new) = (old.and_then(|old| old.get(key)), new.get(key));
-            let is_same = old.zip(new).is_some_and(|(old, new)| is_same_value(key, old, new));
-            (!is_same).then(|| transition(key, old.map(String::as_str), new.map(String::as_str)))
+        let old_value = |key: &str| old.and_then(|old| old.get(key)).map(String::as_str);
+        let changed = Vec::from_iter(keys.into_iter().filter(|key| {
+            !old_value(key).zip(new.get(*key)).is_some_and(|(old, new)| is_same_value(key, old, new))
         }));
+        let describe = |key: &&String| transition(key, old_value(key), new.get(*key).map(String::as_str));
+        let details = Vec::from_iter(changed.iter().map(describe));
         if old.is_some() && details.is_empty() {
             return Ok(());
         }
+        // Only the differences are sent, because a project's administrator may not even repeat its limits.
+        let mode = if old.is_some() { v1::WriteMode::Update } else { v1::WriteMode::Replace };
+        let edit = |key: &&String| ((*key).clone(), new.get(*key).cloned().unwrap_or("inherit".into()));
         let request = wrap(v1::SetDefinitionRequest {
             name: name.to_string(),
-            mode: v1::WriteMode::Replace.into(),
-            properties: new.into_iter().collect(),
+            mode: mode.into(),
+            properties: changed.iter().map(edit).collect(),
             request_id: Vec::new(),
         });
+        let lifts_requirement =
+            old_value("encryption") == Some("required") && changed.iter().any(|key| *key == "encryption");
+        let consent = if lifts_requirement { Consent::Confirmation } else { Consent::None };
         let keys = properties.0.keys().cloned().collect();
         self.push(
-            Step { is_new: old.is_none(), keys, ..Step::new(kind, name, details, request) },
+            Step { is_new: old.is_none(), keys, consent, ..Step::new(kind, name, details, request) },
             is_dependent,
         );
         Ok(())
