@@ -100,6 +100,12 @@ pub fn load(path: &Path) -> Result<(Config, Tls), ControlError> {
     let config: Config = toml::from_str(&read(path)?).map_err(invalid(path))?;
     let dir = path.parent().unwrap_or(Path::new(".")).join(&config.certificates);
     let [key, certificate, authorities] = CREDENTIAL_FILES.map(|name| read(&dir.join(name)));
-    let tls = Credential::from_parts(&key?, &certificate?, &authorities?).and_then(Tls::new);
-    Ok((config, tls.map_err(invalid(&dir))?))
+    let credential = Credential::from_parts(&key?, &certificate?, &authorities?).map_err(invalid(&dir))?;
+    // metad would only close the connection, which looks like an outage.
+    if credential.certificate().expires() < std::time::SystemTime::now() {
+        return Err(invalid(&dir)(
+            "the certificate has expired; renew it with blockctl user create --replace",
+        ));
+    }
+    Ok((config, Tls::new(credential).map_err(invalid(&dir))?))
 }

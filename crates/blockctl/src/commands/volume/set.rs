@@ -172,7 +172,7 @@ fn report(before: &v1::Volume, after: &v1::Volume, request: &v1::SetVolumeReques
     }
     if after.class != before.class {
         lines.push(format!(
-            "Its pool, copies, snapshot policy and expiry are unchanged: blockctl volume get {name}"
+            "Its pool, copies, encryption, snapshot policy and expiry are unchanged: blockctl volume get {name}"
         ));
     }
     let json = json!({

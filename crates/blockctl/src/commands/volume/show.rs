@@ -5,12 +5,12 @@ use super::select::Selection;
 use super::{quota_text, trash};
 use crate::commands::pool;
 use crate::context::Context;
-use crate::error::Result;
+use crate::error::{Result, exit};
 use crate::output::{
     Output, approximate_duration, count, details, drive_id, exact_size, lasting, list, table, text_if,
 };
 use api::v1;
-use client::control::{Control, Rpc};
+use client::control::{Control, ControlError, Rpc};
 use proto::text::{format_date, format_size};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap};
@@ -107,7 +107,13 @@ pub struct NodeNames(BTreeMap<u32, String>);
 
 impl NodeNames {
     pub async fn fetch(control: &Control) -> Result<NodeNames> {
-        let nodes = control.call(v1::ListNodesRequest {}, Rpc::list_nodes).await?.nodes;
+        let nodes = match control.call(v1::ListNodesRequest {}, Rpc::list_nodes).await {
+            // A provisioner may list its volumes, but not the nodes.
+            Err(ControlError::Refused(detail)) if detail.exit_code == u32::from(exit::PERMISSION) => {
+                Vec::new()
+            }
+            response => response?.nodes,
+        };
         Ok(NodeNames(nodes.into_iter().map(|node| (node.id, node.name)).collect()))
     }
 
