@@ -5,6 +5,7 @@
 //! `docs/performance.md` has the results.
 
 mod cpu;
+mod encryption;
 mod idle;
 mod io;
 mod latency;
@@ -38,6 +39,15 @@ pub enum Benchmark {
         /// Run a single short round, and do not fail if the target is missed
         #[arg(long)]
         quick: bool,
+    },
+    /// 4 KiB random I/O and 1 MiB writes on an encrypted and on an unencrypted volume (5 minutes)
+    Encryption {
+        /// Number of comparisons for each job
+        #[arg(long, default_value_t = 8)]
+        rounds: usize,
+        /// Duration of each fio job, in seconds
+        #[arg(long, default_value_t = 4)]
+        secs: u64,
     },
     /// 4 KiB random reads and writes over vhost-user-blk and over NBD, without a virtual machine (3 minutes)
     VhostUser {
@@ -97,6 +107,7 @@ impl Benchmark {
             Benchmark::Io { job, mode } => io::run(job.as_deref().unwrap_or_default(), mode),
             Benchmark::Snapshots(mode) => snapshots::run(mode),
             Benchmark::Tls { quick } => tls::run(quick),
+            Benchmark::Encryption { rounds, secs } => encryption::run(rounds, secs),
             Benchmark::VhostUser { quick } => vhost_user::run(quick),
             Benchmark::Qos { rounds, secs } => qos::run(rounds, secs),
             Benchmark::Operations { gib } => operations::run(gib),
