@@ -94,6 +94,11 @@ impl Daemon {
         self.path_of("state_dir")
     }
 
+    /// Returns the path of metad's file of wrapping keys, which need not exist.
+    pub fn key_file(&self) -> PathBuf {
+        self.root.join("etc/blockd").join(self.setting("key_file").unwrap_or_else(|| "keys.toml".into()))
+    }
+
     pub fn admin_socket(&self) -> PathBuf {
         self.path_of("admin_socket")
     }

@@ -51,7 +51,8 @@ impl Reset {
         }
         blockd.stop()?;
         metad.stop()?;
-        let mut kept = Vec::new();
+        // This may be the last copy of the wrapping keys, so only the operator deletes it.
+        let mut kept = Vec::from_iter(Some(metad.key_file()).filter(|path| path.exists()));
         // A large file in blockd's directory is a drive. metad's database may be as large.
         for (daemon, keep_from) in [(blockd, DRIVE_MIN), (metad, u64::MAX)] {
             let directory = daemon.state_dir();
