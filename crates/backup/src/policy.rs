@@ -1,0 +1,177 @@
+//! Backup policies: which volumes are backed up when, and for how long the backups are retained.
+
+use crate::Record;
+use schedule::{Retention, Schedule};
+use serde::{Deserialize, Serialize};
+
+/// The longest name of a repository, a policy or a hook. It leaves room for them in labels and snapshot names.
+const NAME_MAX: usize = 64;
+
+/// A backup policy. The record's name is the policy's.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Policy {
+    /// The repository that receives the backups.
+    pub repository: String,
+    /// A volume's name must match one of these patterns, unless there are none. See [`matches_pattern`].
+    pub volumes: Vec<String>,
+    /// A volume's labels must match this selector.
+    pub selector: Option<String>,
+    /// Whether all volumes are snapshotted at the same instant.
+    pub group: bool,
+    /// When the policy runs.
+    pub schedule: Schedule,
+    /// Which backups of each volume are retained in the repository. If no rule is set, all are.
+    pub keep: Retention,
+    /// How many of the policy's snapshots of each volume are retained in the cluster. The base of the next
+    /// incremental backup is always retained.
+    pub keep_local: u32,
+    /// The hooks that run around the snapshot.
+    pub hooks: Option<Hooks>,
+    /// The restore drills.
+    pub drills: Option<Drills>,
+    /// The limit on the bytes per second of each task. The default is that of the repository.
+    pub bwlimit: Option<u64>,
+    /// When the policy was created, in Unix milliseconds. It first runs at the next scheduled time.
+    pub created_ms: u64,
+}
+
+impl Record for Policy {
+    const PREFIX: &'static str = "backup/policy/";
+}
+
+/// The executables that bring an application into a consistent state for a snapshot, by their names in the hooks
+/// directory.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Hooks {
+    /// Runs before the snapshot. If it fails, so does the backup.
+    pub freeze: Option<String>,
+    /// Runs after the snapshot, and also if the freeze or the snapshot has failed.
+    pub thaw: Option<String>,
+    /// How long each may run, in milliseconds.
+    pub timeout_ms: u64,
+}
+
+/// The restore drills of a policy.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Drills {
+    /// When the newest backup of each volume is restored.
+    pub schedule: Schedule,
+    /// The name of an executable in the hooks directory that checks the restored volume.
+    pub command: Option<String>,
+    /// How long it may run, in milliseconds.
+    pub timeout_ms: u64,
+}
+
+/// The latest runs of a policy. The record has the policy's name, and exists from the first run.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PolicyStatus {
+    /// When backups were last started, in Unix milliseconds, or 0.
+    pub run_ms: u64,
+    /// When drills were last started, in Unix milliseconds, or 0.
+    pub drill_ms: u64,
+    /// The volumes that the latest run selected, without those that have since been deleted.
+    pub volumes: Vec<String>,
+}
+
+impl Record for PolicyStatus {
+    const PREFIX: &'static str = "backup/policy-status/";
+}
+
+impl Policy {
+    /// Returns when the next backups are due. The time is in the past if they are late.
+    #[must_use]
+    pub fn next_run_ms(&self, status: &PolicyStatus) -> Option<u64> {
+        self.schedule.next_after(status.run_ms.max(self.created_ms))
+    }
+
+    /// Returns when the next drills are due, if the policy has any.
+    #[must_use]
+    pub fn next_drill_ms(&self, status: &PolicyStatus) -> Option<u64> {
+        self.drills.as_ref()?.schedule.next_after(status.drill_ms.max(self.created_ms))
+    }
+
+    /// Returns whether a volume's name matches the policy's patterns. The selector must match as well.
+    #[must_use]
+    pub fn matches_name(&self, volume: &str) -> bool {
+        self.volumes.is_empty() || self.volumes.iter().any(|pattern| matches_pattern(pattern, volume))
+    }
+}
+
+/// A ready-made schedule and retention.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Preset {
+    /// Its name.
+    pub name: &'static str,
+    /// The text of its [`Schedule`].
+    pub schedule: &'static str,
+    /// The backups that it retains.
+    pub keep: Retention,
+}
+
+const NONE: Retention = Retention { last: 0, hourly: 0, daily: 0, weekly: 0, monthly: 0, yearly: 0 };
+
+/// The presets of `backup policy create`.
+pub const PRESETS: [Preset; 4] = [
+    Preset { name: "vm-30d", schedule: "daily", keep: Retention { daily: 30, ..NONE } },
+    Preset { name: "app-60d", schedule: "daily", keep: Retention { daily: 60, ..NONE } },
+    Preset { name: "db-90d", schedule: "*/30 * * * *", keep: Retention { last: 48, daily: 90, ..NONE } },
+    Preset { name: "config-1y", schedule: "weekly", keep: Retention { weekly: 53, ..NONE } },
+];
+
+/// Returns whether `name` can name a repository, a policy or a hook. Such a name is also a safe file name.
+#[must_use]
+pub fn is_valid_name(name: &str) -> bool {
+    (1..=NAME_MAX).contains(&name.len())
+        && !name.starts_with(['-', '.'])
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+}
+
+/// Returns whether all of `name` matches `pattern`, in which `*` stands for any text and `?` for any character.
+#[must_use]
+pub fn matches_pattern(pattern: &str, name: &str) -> bool {
+    let name = name.as_bytes();
+    // `matched[i]` says whether the pattern so far matches the first `i` bytes of the name.
+    let mut matched = vec![false; name.len() + 1];
+    matched[0] = true;
+    for symbol in pattern.bytes() {
+        if symbol == b'*' {
+            (1..matched.len()).for_each(|i| matched[i] = matched[i] || matched[i - 1]);
+        } else {
+            for i in (1..matched.len()).rev() {
+                matched[i] = matched[i - 1] && (symbol == b'?' || symbol == name[i - 1]);
+            }
+            matched[0] = false;
+        }
+    }
+    matched[name.len()]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pattern_must_match_the_whole_name() {
+        for (pattern, name) in [("*", "a/b"), ("vm-*", "vm-"), ("*-disk-?", "vm-1-disk-0"), ("a*a*a", "aaa")]
+        {
+            assert!(matches_pattern(pattern, name), "{pattern} {name}");
+        }
+        for (pattern, name) in [("", "a"), ("vm", "vm-1"), ("m-*", "vm-1"), ("a?", "a"), ("a*a*a", "aa")] {
+            assert!(!matches_pattern(pattern, name), "{pattern} {name}");
+        }
+    }
+
+    #[test]
+    fn every_preset_has_a_valid_schedule_and_expires_backups() {
+        for preset in PRESETS {
+            assert!(Schedule::parse(preset.schedule).is_ok() && !preset.keep.keeps_all(), "{}", preset.name);
+        }
+    }
+
+    #[test]
+    fn a_name_cannot_leave_the_hooks_directory() {
+        assert!(is_valid_name("pg-freeze.sh"));
+        assert!(!["", "..", "../x", "/bin/sh", "a b", "-x"].into_iter().any(is_valid_name));
+    }
+}

@@ -1,0 +1,129 @@
+//! The repositories that a cluster uses, and what it knows about their contents.
+
+use crate::{Incident, Record};
+use serde::{Deserialize, Serialize};
+
+/// The location of a repository. The record's name is the cluster's name for the repository.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RepositoryConfig {
+    /// `s3://BUCKET/PREFIX` or `file:///PATH`.
+    pub url: String,
+    /// The URL of the S3 server, unless it is Amazon's.
+    pub endpoint: Option<String>,
+    /// The S3 region.
+    pub region: Option<String>,
+    /// The certificate of the S3 server's authority in PEM encoding, unless the hosts trust it already.
+    pub ca_pem: Option<String>,
+    /// Whether the endpoint may use plain HTTP.
+    pub allow_http: bool,
+    /// The default limit on the bytes per second that each task transfers.
+    pub bwlimit: Option<u64>,
+    /// When it was added, in Unix milliseconds.
+    pub added_ms: u64,
+    /// Whether a daemon has opened it. Until then, only [`Work::Connect`](crate::Work::Connect) uses it.
+    pub connected: bool,
+}
+
+impl Record for RepositoryConfig {
+    const PREFIX: &'static str = "backup/repository/";
+}
+
+/// The secrets of a repository. The record has the name of its [`RepositoryConfig`].
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RepositorySecret {
+    /// The key that encrypts the repository, as it is written in a key file.
+    pub key: String,
+    /// The ID of the S3 access key. Empty for a directory.
+    pub access_key_id: String,
+    /// The secret of the S3 access key.
+    pub secret_access_key: String,
+}
+
+impl std::fmt::Debug for RepositorySecret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RepositorySecret").finish_non_exhaustive()
+    }
+}
+
+impl Record for RepositorySecret {
+    const PREFIX: &'static str = "secret/repository/";
+}
+
+/// The results of a repository's upkeep. The record has the name of its [`RepositoryConfig`].
+///
+/// Times are in Unix milliseconds, and 0 stands for never.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RepositoryStatus {
+    /// When the daily upkeep was last started.
+    pub upkeep_ms: u64,
+    /// When all [`Catalog`]s were last read from the repository.
+    pub scanned_ms: u64,
+    /// When the cluster's metadata was last backed up.
+    pub metadata_ms: u64,
+    /// Identifies the wrapped data keys that this backup contains.
+    pub metadata_keys: String,
+    /// Why the latest backup of the metadata failed, if it did.
+    pub metadata_failure: Option<Incident>,
+    /// When unreferenced data was last removed.
+    pub pruned_ms: u64,
+    /// When a verification last ended.
+    pub verified_ms: u64,
+    /// The backups that a verification or a drill has found damaged, and that still exist. At most 200 are listed.
+    pub damaged: Vec<String>,
+}
+
+impl Record for RepositoryStatus {
+    const PREFIX: &'static str = "backup/repository-status/";
+}
+
+/// The backups of one volume in one repository, so that clients can list them without reaching the repository.
+///
+/// It is only a copy: a task always looks a backup up in the repository. The record is named by
+/// [`volume_record_name`](crate::volume_record_name).
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Catalog {
+    /// The repository.
+    pub repository: String,
+    /// The volume.
+    pub volume: String,
+    /// The newest backups, oldest first.
+    pub backups: Vec<CatalogEntry>,
+    /// The number of older backups that did not fit into the record.
+    pub omitted: u64,
+}
+
+impl Record for Catalog {
+    const PREFIX: &'static str = "catalog/";
+}
+
+/// The description of one backup.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CatalogEntry {
+    /// The backup's ID.
+    pub id: String,
+    /// The name of the volume.
+    pub volume: String,
+    /// The name of the snapshot that was backed up.
+    pub snapshot: String,
+    /// The name of the cluster that made the backup.
+    pub cluster: String,
+    /// The policy that made it, or empty.
+    pub policy: String,
+    /// When the snapshot was taken, in Unix milliseconds.
+    pub taken_ms: u64,
+    /// The size of the volume in bytes.
+    pub size: u64,
+    /// The bytes that the backup read from the volume.
+    pub read_bytes: u64,
+    /// The bytes that it added to the repository.
+    pub uploaded_bytes: u64,
+    /// Whether the volume was encrypted.
+    pub encrypted: bool,
+    /// Whether a standby or a cold volume needs it, so that it cannot be deleted.
+    pub pinned: bool,
+}
