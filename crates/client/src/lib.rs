@@ -4,7 +4,8 @@
 //!
 //! - The **control plane** is the gRPC API of the metadata daemon, metad. It manages volumes, snapshots,
 //!   nodes and drives. Start with [`Cluster`], an async client for Tokio with methods for volumes, snapshots,
-//!   projects and classes. Below it, [`control::Control`] sends any request of [`v1`] to the metad leader, and
+//!   projects, classes, backups, tiers and the read cache.
+//!   Below it, [`control::Control`] sends any request of [`v1`] to the metad leader, and
 //!   [`discovery`] finds the cluster and the credential as `blockctl` does.
 //! - The **data plane** is NBD. Every node exports every volume, and every snapshot as `VOLUME@SNAPSHOT`.
 //!   [`nbd_client::Client`] is a blocking client, and [`uri::Uri`] names an export. Any other NBD client,
@@ -28,11 +29,14 @@ pub mod discovery;
 pub mod memory_server;
 pub mod nbd_client;
 mod nbd_tls;
+pub mod records;
 pub mod selector;
 mod survey;
+pub mod tiers;
 pub mod uri;
 
 pub use api::v1;
+pub use backup;
 pub use cluster::{
     Class, Cluster, Definition, Destination, Error, Event, FailureDomain, JobId, Project, Property, Result,
     Snapshot, Volume, VolumeInfo, VolumeMetrics, Watch,
