@@ -1,0 +1,44 @@
+//! `blockd-backup`, the daemon that runs backups, restores, drills, standbys and lifecycle rules.
+//!
+//! One runs on each node, as a client of the local metad and of the local NBD socket. The daemons have no leader.
+//! They coordinate through metad's records, which the `backup` crate defines:
+//!
+//! - Work is a *task* record. A daemon claims it by compare-and-swap and keeps rewriting it with its progress. If
+//!   the record stops changing, another daemon takes the task over. **Every task must therefore be safe to stop at
+//!   any `await`, and to run again from its start.**
+//! - The *schedulers* run in every daemon. They create tasks together with a compare-and-swap on their own record,
+//!   so only one daemon succeeds.
+//! - A daemon that has lost a task may not know it yet. It can no longer change records, because each of its commits
+//!   expects the task's version, and it can no longer write to a volume, because its successor replaces the ticket
+//!   of the volume's hold.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`service`] | the flags, and the state that all parts share |
+//! | `runner`, [`job`] | claiming tasks, and the handle through which a task reports and commits |
+//! | `scheduler` | starting the work of policies, and the upkeep |
+//! | `tasks` | the code of each kind of task |
+//! | [`repositories`], [`volumes`], [`transfer`] | repositories, volumes, and copying between them |
+//! | `hooks` | the executables that root has installed |
+//! | `export`, `cache` | serving backups over NBD, and caching their chunks |
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
+
+mod cache;
+mod connection;
+pub mod error;
+mod export;
+mod hooks;
+pub mod job;
+pub mod repositories;
+mod runner;
+mod scheduler;
+pub mod service;
+mod tasks;
+pub mod tiers;
+pub mod transfer;
+pub mod volumes;
+
+pub use error::{Error, Result};
+pub use job::{Job, Outcome};
+pub use service::{Daemon, Options, run};

@@ -1,0 +1,51 @@
+//! The code of each kind of task.
+
+mod backup;
+mod drill;
+mod metadata;
+mod restore;
+mod upkeep;
+
+use crate::{Job, Outcome, Result, tiers};
+use ::backup::{Failure, Work};
+use client::records::Commit;
+
+/// Runs one attempt of a task.
+pub async fn run(job: &Job, work: &Work) -> Result<Outcome> {
+    match work {
+        Work::Connect { repository, create } => Box::pin(upkeep::connect(job, repository, *create)).await,
+        Work::Scan { repository } => Box::pin(upkeep::scan(job, repository)).await,
+        Work::Backup(work) => Box::pin(backup::run(job, work)).await,
+        Work::Metadata { repository, only_new_keys } => {
+            Box::pin(metadata::run(job, repository, *only_new_keys)).await
+        }
+        Work::Restore(work) => Box::pin(restore::run(job, work)).await,
+        Work::Drill(work) => Box::pin(drill::run(job, work)).await,
+        Work::Verify(work) => Box::pin(upkeep::verify(job, work)).await,
+        Work::Prune(work) => Box::pin(upkeep::prune(job, work)).await,
+        Work::Delete { repository, backups } => Box::pin(upkeep::delete(job, repository, backups)).await,
+        Work::Tier(work) => Box::pin(tiers::run(job, work)).await,
+    }
+}
+
+/// Cleans up after a task that has failed for good, or with `None`, that was cancelled. The returned commit is sent
+/// with the task's end.
+pub async fn clean_up(job: &Job, work: &Work, failure: Option<&Failure>) -> Result<Commit> {
+    let warn = |kind| {
+        let text =
+            |failure| format!("Task {} ({} {}) failed: {failure}", job.id(), work.kind(), work.target());
+        failure.map_or_else(Commit::new, |failure| Commit::new().warning(kind, &text(failure)))
+    };
+    match work {
+        Work::Connect { repository, .. } => upkeep::forget_unconnected(job, repository).await,
+        Work::Backup(work) => backup::clean_up(job, work, failure).await.map(|()| warn("BackupFailed")),
+        Work::Metadata { repository, .. } => {
+            metadata::clean_up(job, repository, failure).await.map(|()| warn("BackupFailed"))
+        }
+        Work::Restore(work) => restore::clean_up(job, work).await.map(|()| warn("RestoreFailed")),
+        Work::Drill(work) => drill::clean_up(job, work, failure).await.map(|()| warn("DrillFailed")),
+        Work::Prune(_) | Work::Verify(_) => Ok(warn("TaskFailed")),
+        Work::Scan { .. } | Work::Delete { .. } => Ok(Commit::new()),
+        Work::Tier(work) => Box::pin(tiers::clean_up(job, work, failure)).await,
+    }
+}
