@@ -852,4 +852,124 @@ pub const ERRORS: &[Entry] = entries! {
     /// volume is always encrypted. To convert a volume, clone it with `--encrypt`, flatten the clone, and delete
     /// the original.
     E2804 "Volume must be encrypted"
+
+    /// Another client or a backup daemon changed the same setting at the same moment. Nothing was changed. Repeat the
+    /// command.
+    E2810 "Record has changed"
+
+    /// A record has at most 256 KiB and one change at most 1 MiB. The `cause` line names the limit. Nothing was changed.
+    E2811 "Invalid record"
+
+    /// The volume's contents are absent or belong to a backup daemon, because it is a standby, is cold, or is being
+    /// restored. The `cause` line says which, and what to do.
+    E2812 "Volume is on hold"
+
+    /// `blockctl repository list` shows the cluster's repositories. If there are several, a command needs
+    /// `--repository`. Only administrators can read a repository's key. See `docs/guides/backups.md`.
+    E2820 "Unknown backup repository"
+
+    /// The URL is `s3://BUCKET/PREFIX` or an absolute path. A new repository needs an empty directory or prefix. A
+    /// directory must be on a file system that every node has mounted at the same path.
+    E2821 "No usable repository at this location"
+
+    /// The key or passphrase is not the one with which the repository was created. On a cluster that still uses the
+    /// repository, `blockctl repository key NAME` prints it. Without the key, no backup can be read.
+    E2822 "Wrong repository key"
+
+    /// The S3 server or the directory is unreachable or full, or refuses the credentials. Jobs retry a temporary
+    /// failure several times, on different nodes. `blockctl repository set` replaces the credentials.
+    E2823 "Cannot access the repository"
+
+    /// A backup is named by its ID, by its volume for the newest one, or by `VOLUME@SNAPSHOT`. It may have expired.
+    /// `blockctl backup list --refresh` shows what the repository holds now.
+    E2824 "Backup not found"
+
+    /// An object in the repository is missing or fails authentication. `blockctl backup verify` names all affected
+    /// backups. Restore another one, and back the volume up again, which replaces the damaged data that it still has.
+    E2825 "Backup is damaged"
+
+    /// A restore creates a new volume that is at least as large as the backup. That volume must not be deleted or
+    /// attached before the restore has ended.
+    E2826 "Cannot restore into this volume"
+
+    /// A standby, a cold volume or a running restore needs the backup, possibly on another cluster. Remove the standby,
+    /// recall the volume, or wait for the restore.
+    E2827 "Backup is in use"
+
+    /// Only one cluster at a time adds backups under a volume's name. Another cluster was first, or has promoted its
+    /// standby. If this cluster has replaced that one, use `blockctl backup create --take-over`.
+    E2828 "Another cluster owns the volume's backups"
+
+    /// The backup daemon could not read the snapshot or write the volume through its node's NBD socket, or a file
+    /// could not be written. Check `blockctl cluster status` and the free space.
+    E2829 "Backup or restore cannot transfer data"
+
+    /// A hook is an executable in `/etc/blockd/hooks`, on every node. The file and the directory must belong to root,
+    /// and nobody else may be able to write to them.
+    E2830 "Hook is missing or unsafe"
+
+    /// A freeze hook, a thaw hook or a drill's command exited with an error or ran out of time. The `cause` line has
+    /// the end of its output. If the thaw has failed, check that the application is not still frozen.
+    E2831 "Hook failed"
+
+    /// The job was cancelled, or the daemons that ran it died again and again. Earlier backups are not affected.
+    E2832 "Backup job was interrupted"
+
+    /// `blockctl job list` shows the jobs. Those of the backup daemons are forgotten a week after their end, or
+    /// earlier if a hundred later ones have ended.
+    E2833 "Backup job is unknown or has ended"
+
+    /// `blockctl backup policy list` shows the backup policies. `backup policy create --replace` changes one.
+    E2834 "Backup policy is unknown or already exists"
+
+    /// Backups, restores and drills are run by `blockd-backup`, which should run on every node. In a development
+    /// cluster, `blockctl dev up --backup` starts it.
+    E2835 "No backup daemon is running"
+
+    /// The name is taken, or the repository cannot be removed because a policy, a standby, a cold volume or a job
+    /// needs it.
+    E2836 "Repository exists or is in use"
+
+    /// The backup is intact, but the scratch volume did not return what was written to it. This points to a fault of
+    /// the cluster or of a node's memory. Run `blockctl doctor`, and repeat the drill.
+    E2837 "Drill read back wrong data"
+
+    /// `blockctl standby list` shows the standbys. A volume that was promoted is an ordinary volume.
+    E2850 "No such standby"
+
+    /// A standby follows backups that another cluster owns. An existing volume can become one only if it is detached,
+    /// has no other hold, and is encrypted if its backups are. Its contents have not been changed. See
+    /// `docs/guides/disaster-recovery.md`.
+    E2851 "Volume cannot be a standby"
+
+    /// The standby has never completed an update, or the snapshot of its latest one is gone. A volume is never
+    /// released with half of an update. Run `blockctl standby sync` once the repository has a backup and is reachable.
+    E2852 "Standby has no complete update"
+
+    /// The hot and the warm tier are two different pools, and the cold tier is a repository. A rule needs a condition,
+    /// and one that archives or deletes needs an age. See `docs/guides/lifecycle.md`.
+    E2853 "Invalid tier or lifecycle rule"
+
+    /// Set the tier up, or raise its maximum size, with `blockctl tier set`.
+    E2854 "Tier is full or not set up"
+
+    /// A volume goes cold only while it is detached and unpublished, and has no clones, no protected snapshots and no
+    /// other hold. Its data is intact.
+    E2855 "Volume cannot go cold"
+
+    /// Only a volume in the cold tier can be recalled. `blockctl tier list --volumes` shows the tiers.
+    E2856 "Volume is not cold"
+
+    /// The repository lacks the pin that describes the volume's cold copy. If the metadata was restored from before a
+    /// recall, the volume has its data, and `blockctl tier recall --abandon` releases it. Otherwise restore its
+    /// backups with `blockctl backup restore`. See `docs/guides/lifecycle.md`.
+    E2857 "Cold copy is missing"
+
+    /// A volume can be replaced only while it is detached and not on hold; `--as` restores into another volume. The
+    /// command never destroys the previous contents, so you can repeat it with another snapshot or backup.
+    E2858 "Volume was not recovered"
+
+    /// A cache has at least 1 MiB, or 0 to turn it off. An entry lives for at least a second, read-ahead is at most
+    /// 16 MiB, and there are at most 16 Redis servers, each written as `HOST:PORT`. See `docs/guides/cache.md`.
+    E2880 "Invalid cache settings"
 };

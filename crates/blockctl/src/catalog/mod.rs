@@ -74,7 +74,19 @@ mod tests {
     /// Codes are literals in the crates that raise them, so this test finds them by scanning the sources.
     #[test]
     fn the_catalog_lists_exactly_the_codes_that_can_be_raised() {
-        let crates = ["api", "blockctl", "blockd", "client", "dashboard", "meta", "metad", "monitor"];
+        let crates = [
+            "api",
+            "backup",
+            "backup-catalog",
+            "backupd",
+            "blockctl",
+            "blockd",
+            "client",
+            "dashboard",
+            "meta",
+            "metad",
+            "monitor",
+        ];
         let parent = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let source = crates.map(|name| source_code(&parent.join(name).join("src"))).concat();
         // Dates, such as those in the help text, stay in one piece because `-` does not split words.
@@ -88,9 +100,11 @@ mod tests {
             .map(|word| format!("E{word}"));
         let health = source.split('"').filter(|literal| {
             let prefixes = [
+                "BACKUP_",
                 "CERTIFICATE_",
                 "CLOCK_",
                 "CLUSTER_",
+                "DRILL_",
                 "DRIVE_",
                 "KEYS_",
                 "KEY_",
@@ -100,7 +114,9 @@ mod tests {
                 "POLICY_",
                 "REPLICA_",
                 "SNAPSHOT_",
+                "STANDBY_",
                 "STATE_DIR_",
+                "TIER_",
                 "VOLUME_",
             ];
             prefixes.iter().any(|prefix| literal.starts_with(prefix))

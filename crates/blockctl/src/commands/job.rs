@@ -1,13 +1,16 @@
 //! `blockctl job`, and the parts that the commands that start a job share.
 //!
-//! Jobs run in the cluster. Interrupting `blockctl`, or letting it time out, does not stop them.
+//! Jobs run in the cluster. Interrupting `blockctl`, or letting it time out, does not stop them. metad's own jobs
+//! have IDs like `j3`, and the tasks of the backup daemons have IDs like `t3`.
 
+use super::backup::tasks;
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
 use crate::output::{Output, ago, approximate_duration, table, text_if};
 use crate::progress::Progress;
 use crate::{values, watch};
 use api::v1;
+use backup::TaskId;
 use client::control::{Control, Rpc, RpcResult, request_id};
 use proto::text::{format_duration, format_size};
 use serde_json::{Value, json};
@@ -44,7 +47,7 @@ pub enum Command {
     },
     /// Cancel a running job.
     ///
-    /// Work that the job has already done is not undone.
+    /// Work that the job has already done is not undone, except that a restore deletes its incomplete volume.
     #[command(after_help = examples!("job cancel j3"))]
     Cancel {
         /// ID of the job.
@@ -56,6 +59,13 @@ impl Command {
     pub async fn run(self, context: &Context) -> Result<Output> {
         match self {
             Command::List { watch } => watch::show(context, watch, watch::INTERVAL, list).await,
+            Command::Show { job } if let Some(id) = TaskId::parse(&job) => {
+                tasks::show(&context.control()?, id).await
+            }
+            Command::Wait { job, timeout } if let Some(id) = TaskId::parse(&job) => {
+                tasks::wait(&context.control()?, id, timeout).await
+            }
+            Command::Cancel { job } if let Some(id) = TaskId::parse(&job) => tasks::cancel(context, id).await,
             Command::Show { job } => {
                 let job = fetch(&context.control()?, parse_id(&job)?).await?;
                 Ok(Output::new("job.show/1", to_json(&job), summary(&job)))
@@ -139,7 +149,7 @@ pub async fn wait(control: &Control, id: u64, timeout: Duration) -> Result<Outpu
 fn parse_id(text: &str) -> Result<u64> {
     text.strip_prefix('j').unwrap_or(text).parse().map_err(|_| {
         let message = format!("\"{text}\" is not a job ID");
-        CliError::new(1923, exit::USAGE, message).cause("job IDs look like j3").fix("blockctl job list")
+        CliError::new(1923, exit::USAGE, message).cause("job IDs look like j3 or t3").fix("blockctl job list")
     })
 }
 
@@ -171,11 +181,13 @@ fn to_json(job: &v1::Job) -> Value {
 
 async fn list(control: &Control) -> Result<Output> {
     let jobs = control.call(v1::ListJobsRequest {}, Rpc::list_jobs).await?.jobs;
-    let json = json!({"jobs": Value::from_iter(jobs.iter().map(to_json))});
+    let (task_json, task_rows): (Vec<_>, Vec<_>) = tasks::rows(control).await?.into_iter().unzip();
+    let json = json!({"jobs": Value::from_iter(jobs.iter().map(to_json).chain(task_json))});
     let rows = jobs.into_iter().map(|job| {
         let progress = progress_text(&job);
         [format!("j{}", job.id), job.kind, job.target, job.state, progress, ago(job.started_ms), job.problem]
     });
-    let text = table(&["JOB", "KIND", "TARGET", "STATE", "PROGRESS", "STARTED", "REASON"], rows);
+    let text =
+        table(&["JOB", "KIND", "TARGET", "STATE", "PROGRESS", "STARTED", "REASON"], rows.chain(task_rows));
     Ok(Output::new("job.list/1", json, text))
 }

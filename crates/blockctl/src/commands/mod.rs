@@ -9,6 +9,8 @@
 //! its checks and then calls [`Context::preview`] or [`Context::confirm`].
 
 mod audit;
+pub mod backup;
+pub mod cache;
 mod cluster;
 mod definition;
 mod dev;
@@ -21,6 +23,7 @@ mod node;
 pub mod policy;
 mod pool;
 pub mod snapshot;
+pub mod tiers;
 mod user;
 pub mod volume;
 
@@ -74,6 +77,22 @@ pub enum Command {
     /// Manage policies that create and expire snapshots on a schedule.
     #[command(subcommand, after_help = examples!("policy list"))]
     Policy(policy::Command),
+    /// Back up volumes to a repository, and restore them.
+    #[command(subcommand, after_help = examples!("backup create web", "backup restore web --as web-restored"))]
+    Backup(backup::Command),
+    /// Add and remove the repositories that receive backups.
+    #[command(subcommand, after_help = examples!("repository add nas /mnt/nas/blockd"))]
+    Repository(backup::repositories::Command),
+    /// Keep copies of another cluster's volumes current, and fail over to them.
+    #[command(subcommand, after_help = examples!("standby list"))]
+    Standby(tiers::standby::Command),
+    /// Set up the hot, warm and cold tiers, and move volumes between them.
+    #[command(subcommand, after_help = examples!("tier list"))]
+    Tier(tiers::Command),
+    /// Manage the rules that move unused volumes to cheaper tiers or to the trash.
+    #[command(subcommand, after_help = examples!("lifecycle run --dry-run"))]
+    Lifecycle(tiers::lifecycle::Command),
+    Cost(tiers::Cost),
     /// Manage projects, which group volumes under quotas and defaults.
     #[command(subcommand, after_help = examples!("project list"))]
     Project(definition::ProjectCommand),
@@ -83,6 +102,9 @@ pub enum Command {
     /// Set up, rotate, export and erase the keys of encrypted volumes.
     #[command(subcommand, after_help = examples!("key status"))]
     Key(key::Command),
+    /// Show, clear and configure the caches for templates on other nodes and for instant restores.
+    #[command(subcommand, after_help = examples!("cache stats"))]
+    Cache(cache::Command),
     Apply(crate::apply::Apply),
     /// Export the pools, policies, classes, projects and volumes as a file for `apply`.
     ///
@@ -163,9 +185,16 @@ impl Command {
             Command::Volume(command) => command.run(context),
             Command::Snapshot(command) => command.run(context),
             Command::Policy(command) => block_on(command.run(context)),
+            Command::Standby(command) => block_on(command.run(context)),
+            Command::Tier(command) => block_on(command.run(context)),
+            Command::Lifecycle(command) => block_on(command.run(context)),
+            Command::Cost(args) => block_on(args.run(context)),
+            Command::Backup(command) => block_on(command.run(context)),
+            Command::Repository(command) => block_on(command.run(context)),
             Command::Project(command) => block_on(command.run(context)),
             Command::Class(command) => block_on(command.run(context)),
             Command::Key(command) => block_on(command.run(context)),
+            Command::Cache(command) => block_on(command.run(context)),
             Command::Apply(args) => args.run(context),
             Command::Config(command) => block_on(command.run(context)),
             Command::User(command) => block_on(command.run(context)),

@@ -1,0 +1,226 @@
+//! `blockctl backup` and `blockctl repository`.
+//!
+//! The backup daemons do the work, so most commands submit a task and follow it. Only listing, verifying and restoring
+//! to a file can also read a repository from this process, which needs no cluster.
+
+pub mod access;
+pub mod listing;
+mod maintain;
+mod policies;
+pub mod repositories;
+mod restore;
+pub mod tasks;
+
+use crate::commands::volume;
+use crate::context::Context;
+use crate::error::{CliError, Result};
+use crate::output::{Output, list, text_if};
+use crate::progress::Progress;
+use access::Choice;
+use backup::{BackupWork, Retention, TaskId, Work};
+use client::control::Control;
+use client::records::Commit;
+use serde_json::{Value, json};
+use std::time::Duration;
+use tasks::Waiting;
+
+#[derive(clap::Subcommand, Debug)]
+#[command(infer_subcommands = true)]
+pub enum Command {
+    Create(Create),
+    #[command(visible_alias = "ls")]
+    List(listing::List),
+    Show(listing::Show),
+    Restore(restore::Restore),
+    Uri(listing::Uri),
+    Drill(restore::Drill),
+    Verify(maintain::Verify),
+    Prune(maintain::Prune),
+    #[command(visible_alias = "rm")]
+    Delete(maintain::Delete),
+    /// Manage policies that make, expire and test backups on a schedule.
+    #[command(subcommand, after_help = examples!("backup policy list"))]
+    Policy(policies::Command),
+}
+
+impl Command {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        match self {
+            Command::Create(args) => args.run(context).await,
+            Command::List(args) => args.run(context).await,
+            Command::Show(args) => args.run(context).await,
+            Command::Restore(args) => args.run(context).await,
+            Command::Uri(args) => args.run(context).await,
+            Command::Drill(args) => args.run(context).await,
+            Command::Verify(args) => args.run(context).await,
+            Command::Prune(args) => args.run(context).await,
+            Command::Delete(args) => args.run(context).await,
+            Command::Policy(command) => command.run(context).await,
+        }
+    }
+}
+
+#[derive(clap::Args, Clone, Copy, Debug)]
+struct Limit {
+    /// Limit on the transfer rate to or from the repository, such as 20MB/s, or 0 for none
+    /// [default: that of the repository]
+    #[arg(long, value_name = "RATE", value_parser = access::rate)]
+    bwlimit: Option<u64>,
+}
+
+/// Each option skips the periods that the options above it already cover.
+#[derive(clap::Args, Clone, Copy, Debug)]
+struct Keep {
+    /// Keep the N most recent backups.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    keep_last: u32,
+    /// Keep the last backup of each of N hours.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    keep_hourly: u32,
+    /// Keep the last backup of each of N days.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    keep_daily: u32,
+    /// Keep the last backup of each of N weeks. Weeks start on Monday.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    keep_weekly: u32,
+    /// Keep the last backup of each of N months.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    keep_monthly: u32,
+    /// Keep the last backup of each of N years.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    keep_yearly: u32,
+}
+
+impl Keep {
+    fn retention(self) -> Retention {
+        Retention {
+            last: self.keep_last,
+            hourly: self.keep_hourly,
+            daily: self.keep_daily,
+            weekly: self.keep_weekly,
+            monthly: self.keep_monthly,
+            yearly: self.keep_yearly,
+        }
+    }
+}
+
+/// Back up volumes or snapshots now.
+///
+/// The first backup of a volume reads all its data. Later ones read only what has changed, for which the volume keeps
+/// one snapshot. Each backup can be restored without the others. Backups from this command never expire by
+/// themselves.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!(
+    "backup create web",
+    "backup create db-data db-wal --group --bwlimit 20MB/s",
+    "backup create web@before-upgrade --repository offsite",
+    "backup create --metadata",
+))]
+pub struct Create {
+    /// Volumes to back up, or existing snapshots as VOLUME@SNAPSHOT.
+    #[arg(value_name = "VOLUME", required_unless_present = "metadata")]
+    volumes: Vec<String>,
+    /// Also back up the cluster's metadata, as happens once a day.
+    #[arg(long)]
+    metadata: bool,
+    /// Snapshot all volumes at the same instant.
+    #[arg(long)]
+    group: bool,
+    /// Read all data, and not only the changes. Data that the repository has is still not uploaded.
+    #[arg(long)]
+    full: bool,
+    /// Continue the backups that another cluster has made under the same names. That cluster can then add no more.
+    #[arg(long)]
+    take_over: bool,
+    #[command(flatten)]
+    choice: Choice,
+    #[command(flatten)]
+    limit: Limit,
+    #[command(flatten)]
+    waiting: Waiting,
+}
+
+impl Create {
+    async fn run(mut self, context: &Context) -> Result<Output> {
+        self.volumes.sort();
+        self.volumes.dedup();
+        let control = context.control()?;
+        let repository = self.choice.resolve(&control).await?;
+        let template = BackupWork {
+            repository: repository.clone(),
+            full: self.full,
+            take_over: self.take_over,
+            bwlimit: self.limit.bwlimit,
+            ..BackupWork::default()
+        };
+        let mut works = Vec::new();
+        for name in &self.volumes {
+            let (name, snapshot) =
+                name.split_once('@').map_or((&**name, None), |(name, snapshot)| (name, Some(snapshot)));
+            if self.group && snapshot.is_some() {
+                return Err(CliError::usage(
+                    "--group takes new snapshots",
+                    "give only volumes, or omit --group",
+                ));
+            }
+            volume::fetch(&control, name).await?;
+            let snapshot = snapshot.map(String::from);
+            works.push(Work::Backup(BackupWork { volumes: vec![name.into()], snapshot, ..template.clone() }));
+        }
+        if self.group && !works.is_empty() {
+            works = vec![Work::Backup(BackupWork { volumes: self.volumes.clone(), ..template })];
+        }
+        works.extend(
+            self.metadata.then(|| Work::Metadata { repository: repository.clone(), only_new_keys: false }),
+        );
+        let objects = Vec::from_iter(
+            self.volumes.iter().map(String::as_str).chain(self.metadata.then_some("the metadata")),
+        );
+        let taking = text_if(self.take_over, ", and refuse further backups of them from any other cluster");
+        let action = format!("back up {} to {repository}{taking}", list(&objects));
+        let change = match self.take_over {
+            true => context.destructive_change(&action, &repository)?,
+            false => context.change(&action)?,
+        };
+        match tasks::submit(context, &change, Commit::new(), works).await? {
+            None => Ok(change.preview()),
+            Some(ids) if self.waiting.no_wait => Ok(tasks::started(&ids)),
+            Some(ids) => collect_backups(&control, "backup.create/1", &ids).await,
+        }
+    }
+}
+
+/// Waits for all backup tasks, and reports their backups. Fails with the first error after all have ended.
+async fn collect_backups(control: &Control, schema: &str, ids: &[TaskId]) -> Result<Output> {
+    let (mut lines, mut backups, mut errors) = (Vec::new(), Vec::new(), Vec::new());
+    for id in ids {
+        match tasks::succeed(control, *id).await {
+            Ok(task) => {
+                let made = task.result["backups"].as_array().cloned().unwrap_or_default();
+                lines.extend((!made.is_empty()).then_some(task.message));
+                backups.extend(made);
+            }
+            Err(error) => errors.push((*id, error)),
+        }
+    }
+    if let Some((_, error)) = errors.first() {
+        let failed = list(&Vec::from_iter(errors.iter().map(|(id, _)| id)));
+        return Err(error
+            .clone()
+            .cause(text_if(ids.len() > 1, format!("of {} jobs, these failed: {failed}", ids.len()))));
+    }
+    let text = if lines.is_empty() { "There was nothing to back up".into() } else { lines.join("\n") };
+    Ok(Output::new(schema, json!({"backups": Value::from(backups)}), text))
+}
+
+/// Runs an operation on a repository in this process, and reports the progress of its `control`.
+async fn with_progress<T>(control: &repository::Control, operation: impl Future<Output = T>) -> T {
+    let (mut operation, mut progress) = (std::pin::pin!(operation), Progress::new());
+    loop {
+        if let Ok(result) = tokio::time::timeout(Duration::from_millis(250), &mut operation).await {
+            return result;
+        }
+        let state = control.progress();
+        progress.report_transfer(state.done, state.total, state.transferred);
+    }
+}

@@ -1,0 +1,135 @@
+//! `backup restore` and `backup drill`.
+
+use super::access::{self, Choice, Source};
+use super::tasks::{self, Waiting};
+use super::{Limit, with_progress};
+use crate::change::check_creatable;
+use crate::context::Context;
+use crate::error::{CliError, Result, exit};
+use crate::output::{Output, text_if};
+use crate::values;
+use api::v1;
+use backup::{DrillWork, RestoreWork, Work};
+use client::control::Rpc;
+use proto::text::{format_date, format_size, parse_size};
+use serde_json::json;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Restore a backup into a new volume, or into a file.
+///
+/// The volume gets the properties and labels of the original as far as this cluster allows, and is encrypted if the
+/// original was. Nothing can attach it until it is complete. If the restore fails or is cancelled, it is deleted.
+///
+/// A file is a sparse raw image and is not encrypted. This host reads the repository for it, and with `--url` needs no
+/// cluster. Restoring `.metadata` to a file gives the input for `cluster restore`.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!(
+    "backup restore web --as web-restored",
+    "backup restore 3fa9c1-5d0e7b2a91c4f688 --as web --size 40GiB --set copies=2",
+    "backup restore web --to-file web.raw --url /mnt/nas/blockd --key-file nas.key",
+    "backup restore .metadata --to-file meta.bak --url /mnt/nas/blockd --key-file nas.key",
+))]
+pub struct Restore {
+    /// ID of the backup, VOLUME for its newest backup, or VOLUME@SNAPSHOT.
+    backup: String,
+    /// Name of the new volume.
+    #[arg(long = "as", value_name = "VOLUME", required_unless_present = "to_file", conflicts_with_all = ["to_file", "url"])]
+    volume: Option<String>,
+    /// File to create instead of a volume. It must not exist.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["size", "set", "no_wait"])]
+    to_file: Option<PathBuf>,
+    /// Size of the new volume, which may be larger than the backup [default: that of the backup]
+    #[arg(long, value_parser = parse_size)]
+    size: Option<u64>,
+    /// Property of the new volume that replaces the one in the backup. Repeat for each one.
+    #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
+    set: Vec<(String, String)>,
+    #[command(flatten)]
+    limit: Limit,
+    #[command(flatten)]
+    waiting: Waiting,
+    #[command(flatten)]
+    source: Source,
+}
+
+impl Restore {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        if let Some(path) = &self.to_file {
+            return self.write_file(context, path).await;
+        }
+        let (backup, volume) = (self.backup, self.volume.unwrap_or_default());
+        let change = context.change(&format!("restore backup {backup} as volume {volume}"))?;
+        let repository = self.source.choice.resolve(change.control()).await?;
+        let volumes = change.control().call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
+        if volumes.iter().any(|existing| existing.name == volume) {
+            return Err(CliError::new(2826, exit::CONFLICT, format!("volume {volume} already exists"))
+                .cause("a restore never overwrites a volume")
+                .fix("restore under another name, and then rename the volumes"));
+        }
+        let properties = values::unique_keys(&self.set)?.into_iter().collect();
+        let work = RestoreWork {
+            repository,
+            backup,
+            volume,
+            size: self.size,
+            properties,
+            bwlimit: self.limit.bwlimit,
+        };
+        tasks::run(context, &change, "backup.restore/1", Work::Restore(work), self.waiting).await
+    }
+
+    async fn write_file(&self, context: &Context, path: &Path) -> Result<Output> {
+        let file = path.display();
+        check_creatable(path).map_err(|error| CliError::io(&file, &error))?;
+        let repository = self.source.open(context).await?;
+        let backup = backup_catalog::entry(&backup_catalog::find(&repository, &self.backup).await?, false);
+        let what = format!("backup {} of {} from {}", backup.id, backup.volume, format_date(backup.taken_ms));
+        if let Some(output) = context.preview(&format!("restore {what} to {file}")) {
+            return Ok(output);
+        }
+        let control = repository::Control::new(self.limit.bwlimit);
+        with_progress(&control, repository.restore_to_file(&backup.id, path, &control)).await?;
+        let json = json!({"backup": backup.id, "file": file.to_string(), "size_bytes": backup.size});
+        let warning = text_if(backup.encrypted, "\nThe volume was encrypted, but the file is not.");
+        let text = format!("Restored {what} to {file} ({}){warning}", format_size(backup.size));
+        Ok(Output::new("backup.restore-file/1", json, text))
+    }
+}
+
+/// Test that a backup can be restored, and measure how long that takes.
+///
+/// The drill restores the backup into a scratch volume, checks every checksum, optionally runs a command on the
+/// volume, and erases it. The result is recorded, and a failure is a health warning until a drill passes.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("backup drill web", "backup drill db --command check-ext4"))]
+pub struct Drill {
+    /// ID of the backup, VOLUME for its newest backup, or VOLUME@SNAPSHOT.
+    backup: String,
+    /// Name of an executable in /etc/blockd/hooks that checks the volume, whose name it gets as its argument.
+    #[arg(long, value_name = "NAME", value_parser = access::name)]
+    command: Option<String>,
+    /// How long the command may run.
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = values::duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    choice: Choice,
+    #[command(flatten)]
+    limit: Limit,
+    #[command(flatten)]
+    waiting: Waiting,
+}
+
+impl Drill {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let change = context.change(&format!("restore backup {} into a scratch volume", self.backup))?;
+        let work = DrillWork {
+            repository: self.choice.resolve(change.control()).await?,
+            backup: self.backup,
+            command: self.command,
+            timeout_ms: values::millis(self.timeout),
+            bwlimit: self.limit.bwlimit,
+        };
+        tasks::run(context, &change, "backup.drill/1", Work::Drill(work), self.waiting).await
+    }
+}
