@@ -31,6 +31,9 @@ pub enum Command {
         /// Cluster setting to apply, as with `cluster config set`. Repeat for each one.
         #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
         set: Vec<(String, String)>,
+        /// Also run a backup daemon for each node, from now on. Their hooks directory is DIR/hooks.
+        #[arg(long)]
+        backup: bool,
     },
     /// Send a signal to daemons, to simulate a crash or a hang.
     #[command(after_help = examples!(
@@ -38,7 +41,7 @@ pub enum Command {
         "--dir /tmp/dev dev kill metad-leader --signal STOP",
     ))]
     Kill {
-        /// Daemons to signal: a node (n3), a metad (m1), metad-leader, or all.
+        /// Daemons to signal: a node (n3), a metad (m1), a backup daemon (b2), metad-leader, or all.
         #[arg(required = true, value_name = "DAEMON")]
         daemons: Vec<String>,
         /// Signal to send. After KILL and TERM, the command waits for the daemons to exit.
@@ -48,7 +51,7 @@ pub enum Command {
     /// Start daemons that have exited, and resume those that are stopped.
     #[command(after_help = examples!("--dir /tmp/dev dev start n3", "--dir /tmp/dev dev start all"))]
     Start {
-        /// Daemons to start: a node (n3), a metad (m1), or all.
+        /// Daemons to start: a node (n3), a metad (m1), a backup daemon (b2), or all.
         #[arg(required = true, value_name = "DAEMON")]
         daemons: Vec<String>,
     },
@@ -70,8 +73,8 @@ impl Command {
             return Err(CliError::usage("dev commands need the cluster's directory", "add --dir DIR"));
         };
         match self {
-            Command::Up { nodes, drive_size, set } => {
-                up(context, &cluster, &Options { nodes, drive_size, settings: set }).await
+            Command::Up { nodes, drive_size, set, backup } => {
+                up(context, &cluster, &Options { nodes, drive_size, settings: set }, backup).await
             }
             Command::Kill { daemons, signal } => {
                 let daemons = dev::resolve(&cluster, &daemons).await?;
@@ -111,7 +114,7 @@ impl Command {
     }
 }
 
-async fn up(context: &Context, cluster: &DevCluster, options: &Options) -> Result<Output> {
+async fn up(context: &Context, cluster: &DevCluster, options: &Options, backup: bool) -> Result<Output> {
     let dir = cluster.path().display();
     let nodes =
         count(cluster.info().map_or(options.nodes.unwrap_or(DEFAULT_NODES), |info| info.nodes), "node");
@@ -120,6 +123,9 @@ async fn up(context: &Context, cluster: &DevCluster, options: &Options) -> Resul
         return Ok(output);
     }
     let info = dev::up(cluster, options).await?;
+    if backup {
+        dev::add_backup_daemons(cluster).await?;
+    }
     let text = format!(
         "Started 3 metads and {nodes} with {} drives in {dir}\nNBD URI: nbd+unix:///VOLUME?socket={}",
         format_size(info.drive_size),
@@ -159,6 +165,7 @@ async fn status(cluster: &DevCluster) -> Result<Output> {
         let (pid, state) = (process.map(|p| p.pid), process.map_or(ProcessState::Dead, dev::Process::state));
         let (socket, address) = match daemon.role {
             Role::Blockd => (Some(cluster.nbd_socket(daemon.number).display().to_string()), None),
+            Role::Backup => (Some(cluster.backup_socket(daemon.number).display().to_string()), None),
             Role::Metad => (None, cluster.metad_address(daemon)?),
         };
         let (name, role, state) = (daemon.to_string(), daemon.role.program(), state.as_str());
@@ -198,7 +205,7 @@ impl From<DevError> for CliError {
                 .fix("omit --nodes and --drive-size, or delete the cluster with dev down --wipe"),
             DevError::MissingProgram(_) => new(1956, exit::PRECONDITION)
                 .cause("the program must be in the same directory as blockctl")
-                .fix("cargo build -p blockd -p metad -p blockctl"),
+                .fix("cargo build -p blockd -p metad -p blockctl -p backupd"),
             DevError::UnknownDaemon { .. } => new(1957, exit::NOT_FOUND).fix("blockctl dev status"),
             DevError::Exited { log, tail, .. } => new(1958, exit::FAILURE)
                 .cause(format!("its log ends with:\n{tail}"))

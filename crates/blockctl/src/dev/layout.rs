@@ -8,6 +8,9 @@
 //! keys.toml       The key file of all metads. It exists only after `key generate`.
 //! m1/             metad.toml, state/, admin.sock, log, pid
 //! n1/             blockd.toml, state/, drive0, nbd.sock, admin.sock, log, pid
+//! b1/             The backup daemon of n1, with `dev up --backup`: state/, nbd.sock, log, pid
+//! hooks/          The hooks of the backup daemons. `dev up` does not create it.
+//! clock-offset    A duration by which tests advance the clock of the backup daemons.
 //! ```
 
 use super::{DevError, Result, SOCKET_PATH_MAX, io_error, read_optional};
@@ -25,17 +28,23 @@ pub enum Role {
     Metad,
     /// The storage daemon of a node.
     Blockd,
+    /// The backup daemon of a node.
+    Backup,
 }
 
 impl Role {
     /// Returns the name of the daemon's executable.
     #[must_use]
     pub fn program(self) -> &'static str {
-        if self == Role::Metad { "metad" } else { "blockd" }
+        match self {
+            Role::Metad => "metad",
+            Role::Blockd => "blockd",
+            Role::Backup => "blockd-backup",
+        }
     }
 }
 
-/// One of the cluster's daemons, whether or not it is running. It is displayed as `m1` or `n1`.
+/// One of the cluster's daemons, whether or not it is running. It is displayed as `m1`, `n1` or `b1`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Daemon {
     /// The kind of daemon.
@@ -53,7 +62,11 @@ impl Daemon {
         (1..=METAD_COUNT).map(|number| Daemon { role: Role::Metad, number })
     }
 
-    /// Returns the daemons of a cluster with `nodes` nodes, metads first.
+    pub(super) fn backups(nodes: u32) -> impl Iterator<Item = Daemon> {
+        (1..=nodes).map(|number| Daemon { role: Role::Backup, number })
+    }
+
+    /// Returns the metads and then the storage daemons of a cluster with `nodes` nodes.
     pub(super) fn all(nodes: u32) -> Vec<Daemon> {
         Daemon::metads().chain((1..=nodes).map(Daemon::node)).collect()
     }
@@ -61,7 +74,12 @@ impl Daemon {
 
 impl fmt::Display for Daemon {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", if self.role == Role::Metad { 'm' } else { 'n' }, self.number)
+        let letter = match self.role {
+            Role::Metad => 'm',
+            Role::Blockd => 'n',
+            Role::Backup => 'b',
+        };
+        write!(f, "{letter}{}", self.number)
     }
 }
 
@@ -114,6 +132,32 @@ impl DevCluster {
     #[must_use]
     pub fn nbd_socket(&self, node: u32) -> PathBuf {
         self.daemon_dir(Daemon::node(node)).join("nbd.sock")
+    }
+
+    /// Returns the path of the socket on which a node's backup daemon serves backups.
+    #[must_use]
+    pub fn backup_socket(&self, node: u32) -> PathBuf {
+        self.daemon_dir(Daemon { role: Role::Backup, number: node }).join("nbd.sock")
+    }
+
+    /// Returns the command-line arguments of a daemon.
+    pub(super) fn arguments(&self, daemon: Daemon) -> Vec<(&'static str, PathBuf)> {
+        if daemon.role != Role::Backup {
+            return vec![("--config", self.config(daemon))];
+        }
+        let metads = Daemon::metads().map(|metad| ("--metad-socket", self.metad_socket(metad).into()));
+        let others = [
+            ("--blockd-socket", self.admin_socket(daemon.number)),
+            ("--socket", self.backup_socket(daemon.number)),
+            ("--state-dir", self.daemon_dir(daemon).join("state")),
+            ("--hooks-dir", self.dir.join("hooks")),
+            ("--clock-offset-file", self.clock_file()),
+        ];
+        metads.chain(others).collect()
+    }
+
+    fn clock_file(&self) -> PathBuf {
+        self.dir.join("clock-offset")
     }
 
     /// Returns the path of a node's admin socket.
@@ -196,7 +240,9 @@ impl DevCluster {
     ///
     /// Fails like [`DevCluster::info`].
     pub fn daemons(&self) -> Result<Vec<Daemon>> {
-        Ok(Daemon::all(self.info()?.nodes))
+        let nodes = self.info()?.nodes;
+        let backups = Daemon::backups(nodes).filter(|daemon| self.daemon_dir(*daemon).is_dir());
+        Ok(Daemon::all(nodes).into_iter().chain(backups).collect())
     }
 
     pub(super) fn creation_marker(&self) -> Result<Option<CreationMarker>> {
@@ -234,11 +280,15 @@ impl DevCluster {
     /// Deletes the files that `dev up` creates for `nodes` nodes, the key file, and no others. The files that
     /// identify the cluster go last, so a deletion that fails or is interrupted can be repeated.
     pub(super) fn remove_files(&self, nodes: u32) -> Result<()> {
-        let dirs = Daemon::all(nodes).into_iter().map(|daemon| self.daemon_dir(daemon));
+        let dirs = Daemon::all(nodes)
+            .into_iter()
+            .chain(Daemon::backups(nodes))
+            .map(|daemon| self.daemon_dir(daemon));
         for path in dirs.chain([
             self.addresses_file(),
             self.token_file(),
             self.key_file(),
+            self.clock_file(),
             self.marker_file(),
             self.info_file(),
         ]) {

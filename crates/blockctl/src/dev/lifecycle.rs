@@ -19,7 +19,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Returns the daemons that `names` select. A name is `n3`, `m1`, `metad-leader` or `all`.
+/// Returns the daemons that `names` select. A name is `n3`, `m1`, `b2`, `metad-leader` or `all`.
 ///
 /// # Errors
 ///
@@ -111,6 +111,7 @@ pub async fn start(cluster: &DevCluster, daemons: &[Daemon]) -> Result<Vec<Daemo
 }
 
 async fn spawn_and_wait(cluster: &DevCluster, daemons: &[Daemon], spawned: &mut Vec<Spawned>) -> Result<()> {
+    let started_ms = daemon::wall_ms();
     for &daemon in daemons {
         match Process::find(cluster, daemon)? {
             None => spawned.push(Spawned::new(cluster, daemon)?),
@@ -121,7 +122,9 @@ async fn spawn_and_wait(cluster: &DevCluster, daemons: &[Daemon], spawned: &mut 
         }
     }
     wait_for_metads(cluster, spawned).await?;
-    wait_for_nodes(cluster, &Control::new(cluster.sockets()?, READY_TIMEOUT)?, spawned).await
+    let control = Control::new(cluster.sockets()?, READY_TIMEOUT)?;
+    wait_for_nodes(cluster, &control, spawned).await?;
+    wait_for_backup_daemons(cluster, &control, spawned, started_ms).await
 }
 
 /// Checks that [`down`] would accept the cluster.
@@ -163,8 +166,8 @@ fn shut_down(cluster: &DevCluster) -> Result<Vec<Daemon>> {
     kill(cluster, &cluster.daemons()?, Signal::Cont)?;
     (1..=cluster.info()?.nodes).try_for_each(|node| unmap_all(&cluster.admin_socket(node)))?;
     let mut stopped = Vec::new();
-    // The nodes go first, because they need metad to detach their volumes cleanly.
-    for role in [Role::Blockd, Role::Metad] {
+    // The metads go last, because the others need them to hand back their tasks and to detach volumes cleanly.
+    for role in [Role::Backup, Role::Blockd, Role::Metad] {
         let mut daemons = cluster.daemons()?;
         daemons.retain(|daemon| daemon.role == role);
         stopped.extend(match kill(cluster, &daemons, Signal::Term) {
@@ -240,6 +243,23 @@ pub(super) async fn wait_for_nodes(
         Ok(if is_up { Ok(()) } else { Err("metad does not report it as up".into()) })
     };
     wait_for_each(cluster, spawned, Role::Blockd, probe).await.map(drop)
+}
+
+/// Waits until each spawned backup daemon has announced itself. One whose node is down waits for that node.
+async fn wait_for_backup_daemons(
+    cluster: &DevCluster,
+    control: &Control,
+    spawned: &mut [Spawned],
+    since_ms: u64,
+) -> Result<()> {
+    let probe = async |daemon: Daemon| {
+        let node = Daemon::node(daemon.number);
+        let status = client::records::get::<backup::DaemonStatus>(control, &node.to_string()).await?;
+        let is_ready = status.is_some_and(|status| status.value.started_ms >= since_ms)
+            || Process::find(cluster, node)?.is_none_or(|process| process.state() != ProcessState::Running);
+        Ok(if is_ready { Ok(()) } else { Err("it has not announced itself".into()) })
+    };
+    wait_for_each(cluster, spawned, Role::Backup, probe).await.map(drop)
 }
 
 /// Checks through a node's admin socket that it serves all of its drives. The error gives the reason if not.

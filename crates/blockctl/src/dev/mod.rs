@@ -14,7 +14,7 @@ pub use dashboard::Dashboard;
 pub use layout::{ClusterInfo, Daemon, DevCluster, Role};
 pub use lifecycle::{check_down, down, kill, resolve, start};
 pub use process::{Process, ProcessState, Signal, sibling_program};
-pub use up::{DEFAULT_NODES, Options, check_up, up};
+pub use up::{DEFAULT_NODES, Options, add_backup_daemons, check_up, up};
 
 use client::control::ControlError;
 use proto::text::format_size;

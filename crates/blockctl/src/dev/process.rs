@@ -185,7 +185,10 @@ impl Spawned {
         let stdout = open_log(&log).map_err(io_error(&log))?;
         let stderr = stdout.try_clone().map_err(io_error(&log))?;
         let mut command = Command::new(&program);
-        command.arg("--config").arg(cluster.config(daemon)).current_dir(cluster.daemon_dir(daemon));
+        for (flag, value) in cluster.arguments(daemon) {
+            command.arg(flag).arg(value);
+        }
+        command.current_dir(cluster.daemon_dir(daemon));
         // blockd accesses its tables and buffers at random, so huge pages save CPU time
         // (`docs/performance.md`).
         command.env("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1");

@@ -4,7 +4,7 @@
 //! up. After SIGKILL, the marker file lets `dev down --wipe` do so.
 
 use super::dashboard::ensure_token;
-use super::layout::{ClusterInfo, CreationMarker, Daemon, DevCluster};
+use super::layout::{ClusterInfo, CreationMarker, Daemon, DevCluster, Role};
 use super::lifecycle::{POLL_INTERVAL, READY_TIMEOUT, start, wait_for_metads, wait_for_nodes};
 use super::process::{Spawned, kill_child, sibling_program};
 use super::{DevError, Result, io_error};
@@ -73,10 +73,24 @@ pub async fn up(cluster: &DevCluster, options: &Options) -> Result<ClusterInfo> 
         let (nodes, drive_size) = options.for_new_cluster();
         return Creation::begin(cluster, nodes)?.run(drive_size, &options.settings).await;
     };
-    start(cluster, &Daemon::all(info.nodes)).await?;
+    start(cluster, &cluster.daemons()?).await?;
     apply_settings(&Control::new(cluster.sockets()?, READY_TIMEOUT)?, &options.settings).await?;
     ensure_token(cluster, cluster.sockets()?).await?;
     Ok(info)
+}
+
+/// Gives each node of a running cluster a backup daemon, which from then on is part of the cluster.
+///
+/// # Errors
+///
+/// Fails if there is no cluster, or if a daemon does not start.
+pub async fn add_backup_daemons(cluster: &DevCluster) -> Result<()> {
+    sibling_program(Role::Backup.program())?;
+    let daemons = Vec::from_iter(Daemon::backups(cluster.info()?.nodes));
+    for dir in daemons.iter().map(|daemon| cluster.daemon_dir(*daemon)) {
+        std::fs::create_dir_all(&dir).map_err(io_error(&dir))?;
+    }
+    start(cluster, &daemons).await.map(drop)
 }
 
 fn check_preconditions(cluster: &DevCluster, nodes: u32, drive_size: u64) -> Result<()> {
