@@ -1,0 +1,206 @@
+//! The warnings for the cluster's status.
+//!
+//! An outage of a repository affects all volumes at once, so each code yields at most one warning. It describes the
+//! oldest case, and counts the others.
+
+use super::{Overdue, State, TierUsage};
+use crate::TaskState;
+use crate::tiers::ColdState;
+use proto::text::{format_date, format_duration, format_size};
+use schedule::calendar::MINUTE;
+use std::time::Duration;
+
+/// A daemon rewrites a running task every few seconds, and claims a queued one at once.
+const STALLED_AFTER_MS: u64 = 2 * MINUTE;
+/// Exceeds the longest pause before a failed task is retried.
+const RETRY_STALLED_AFTER_MS: u64 = 12 * MINUTE;
+
+/// A problem that needs attention.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Warning {
+    /// The health code, which `blockctl explain` describes.
+    pub code: &'static str,
+    /// What is wrong.
+    pub text: String,
+    /// What to do.
+    pub action: String,
+    /// When the problem began, in Unix milliseconds, if that is known.
+    pub since_ms: Option<u64>,
+}
+
+impl Warning {
+    fn new(code: &'static str, text: String, action: impl Into<String>) -> Warning {
+        Warning { code, text, action: action.into(), since_ms: None }
+    }
+
+    fn since(self, time_ms: u64) -> Warning {
+        Warning { since_ms: Some(time_ms), ..self }
+    }
+}
+
+/// Describes the earliest of `cases`, and adds the number of the others.
+fn summarize<T>(
+    cases: impl IntoIterator<Item = T>,
+    time: impl Fn(&T) -> u64,
+    describe: impl Fn(&T) -> Warning,
+) -> Option<Warning> {
+    let cases = Vec::from_iter(cases);
+    let mut warning = describe(cases.iter().min_by_key(|case| time(case))?);
+    if cases.len() > 1 {
+        warning.text = format!("{} (and {} more)", warning.text, cases.len() - 1);
+    }
+    Some(warning)
+}
+
+fn describe_overdue(code: &'static str, noun: &str, overdue: &Overdue) -> Warning {
+    let (policy, due) = (overdue.policy, format_date(overdue.due_ms));
+    let text = match overdue.volume {
+        Some(volume) => format!("The {noun} of volume {volume} by policy {policy} was due at {due}"),
+        None => format!("Policy {policy} has not started the {noun}s that were due at {due}"),
+    };
+    Warning::new(code, text, format!("blockctl backup policy show {policy}; blockctl job list"))
+        .since(overdue.due_ms)
+}
+
+impl State {
+    /// Returns the current warnings. `tiers` is the result of [`State::tier_usage`].
+    #[must_use]
+    pub fn warnings(&self, tiers: &[TierUsage], now_ms: u64) -> Vec<Warning> {
+        let overdue = |code, noun, cases| {
+            summarize(cases, |case: &Overdue| case.due_ms, |case| describe_overdue(code, noun, case))
+        };
+        let all = [
+            self.stalled_tasks(now_ms),
+            self.backup_failures(),
+            overdue("BACKUP_OVERDUE", "backup", self.overdue_backups(now_ms)),
+            self.damage(),
+            self.drill_failures(),
+            overdue("DRILL_OVERDUE", "drill", self.overdue_drills(now_ms)),
+            self.lag(now_ms),
+            self.cold_conflicts(),
+        ];
+        all.into_iter().flatten().chain(tiers.iter().filter_map(overfull)).collect()
+    }
+
+    fn stalled_tasks(&self, now_ms: u64) -> Option<Warning> {
+        let is_pausing =
+            self.pending_tasks().any(|task| task.state == TaskState::Queued && task.failures > 0);
+        let limit = if is_pausing { RETRY_STALLED_AFTER_MS } else { STALLED_AFTER_MS };
+        let since = |task: &&crate::Task| task.created_ms.max(self.progress_ms);
+        let stalled = self.pending_tasks().filter(|task| now_ms.saturating_sub(since(task)) > limit);
+        summarize(stalled, since, |task| {
+            let text = format!(
+                "No backup daemon is working on job {} ({} {})",
+                task.id,
+                task.work.kind(),
+                task.work.target()
+            );
+            Warning::new("BACKUP_TASKS_STALLED", text, "on each node: systemctl start blockd-backup")
+                .since(since(task))
+        })
+    }
+
+    fn backup_failures(&self) -> Option<Warning> {
+        let volumes = self.failed_backups().filter_map(|status| {
+            Some((Some(status.volume.as_str()), status.repository.as_str(), status.failure.as_ref()?))
+        });
+        let metadata = self
+            .upkeep
+            .iter()
+            .filter_map(|(name, status)| Some((None, name, status.metadata_failure.as_ref()?)));
+        summarize(
+            volumes.chain(metadata),
+            |(.., incident)| incident.time_ms,
+            |(volume, repository, incident)| {
+                let subject =
+                    volume.map_or_else(|| "the metadata".into(), |volume| format!("volume {volume}"));
+                let text = format!("The backup of {subject} to {repository} failed: {}", incident.message);
+                let argument = volume.unwrap_or("--metadata");
+                let action = format!(
+                    "remove the cause, and run blockctl backup create {argument} --repository {repository}"
+                );
+                Warning::new("BACKUP_FAILED", text, action).since(incident.time_ms)
+            },
+        )
+    }
+
+    fn damage(&self) -> Option<Warning> {
+        let damaged =
+            self.upkeep.iter().flat_map(|(name, status)| status.damaged.iter().map(move |id| (name, id)));
+        summarize(
+            damaged,
+            |_| 0,
+            |(repository, id)| {
+                let action =
+                    format!("make new backups, and run blockctl backup verify --repository {repository}");
+                Warning::new("BACKUP_DAMAGED", format!("Backup {id} in {repository} is damaged"), action)
+            },
+        )
+    }
+
+    fn drill_failures(&self) -> Option<Warning> {
+        let failed = self.drills.values().filter_map(|drill| Some((drill, drill.failure.as_ref()?)));
+        summarize(
+            failed,
+            |(drill, _)| drill.finished_ms,
+            |(drill, failure)| {
+                let (volume, repository) = (&drill.volume, &drill.repository);
+                let text =
+                    format!("The restore drill of volume {volume} from {repository} failed: {failure}");
+                let command =
+                    drill.command.as_ref().map(|name| format!(" --command {name}")).unwrap_or_default();
+                let action = format!(
+                    "remove the cause, and run blockctl backup drill {volume} --repository {repository}{command}"
+                );
+                Warning::new("DRILL_FAILED", text, action).since(drill.finished_ms)
+            },
+        )
+    }
+
+    fn lag(&self, now_ms: u64) -> Option<Warning> {
+        let lagging = self.standbys.iter().filter(|(_, standby)| standby.is_lagging(now_ms));
+        let since = |standby: &crate::tiers::Standby| now_ms - (standby.lag_ms(now_ms) - standby.max_lag_ms);
+        summarize(
+            lagging,
+            |(_, standby)| since(standby),
+            |(name, standby)| {
+                let limit = format_duration(Duration::from_millis(standby.max_lag_ms));
+                let (cause, action) = match &standby.failure {
+                    Some(failure) => {
+                        (format!(": {}", failure.message), "remove the cause; the update is retried".into())
+                    }
+                    None => (
+                        String::new(),
+                        format!("check that the other cluster still backs it up to {}", standby.repository),
+                    ),
+                };
+                let text = format!("Standby {name} is more than {limit} behind{cause}");
+                Warning::new("STANDBY_LAGGING", text, action).since(since(standby))
+            },
+        )
+    }
+
+    fn cold_conflicts(&self) -> Option<Warning> {
+        let conflicts = self.cold.values().filter(|cold| cold.state == ColdState::Conflict);
+        summarize(
+            conflicts,
+            |cold| cold.since_ms,
+            |cold| {
+                let text =
+                    format!("Volume {} has been used although its data is in the cold tier", cold.volume);
+                Warning::new("TIER_CONFLICT", text, "stop its guest, and see blockctl explain TIER_CONFLICT")
+            },
+        )
+    }
+}
+
+fn overfull(usage: &TierUsage) -> Option<Warning> {
+    let (tier, max) = (usage.tier, usage.config.max_bytes.filter(|max| usage.bytes > *max)?);
+    let text = format!(
+        "The {tier} tier holds {}, but its maximum is {}",
+        format_size(usage.bytes),
+        format_size(max)
+    );
+    let action = format!("move volumes to another tier, or raise the limit with blockctl tier set {tier}");
+    Some(Warning::new("TIER_FULL", text, action))
+}
