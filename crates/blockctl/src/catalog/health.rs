@@ -4,6 +4,26 @@ use super::Entry;
 
 /// All health codes, in alphabetical order.
 pub const HEALTH: &[Entry] = entries! {
+    /// A verification or a drill has found that an object in the repository is missing or corrupt, so these backups
+    /// cannot be restored completely. `blockctl backup verify` names them all. Back the volumes up again with `--full`,
+    /// and verify again. The warning ends when each of the backups has passed a verification or has been deleted.
+    BACKUP_DAMAGED "Backups are damaged"
+
+    /// The latest backup of a volume or of the metadata has failed after all its retries. Earlier backups are not
+    /// affected. `blockctl job list` shows all failures. The warning ends with the next successful backup of that
+    /// volume to that repository, or when the volume or the repository is removed.
+    BACKUP_FAILED "A backup has failed"
+
+    /// A policy's backup is late by one interval of its schedule, but by at least ten minutes and at most six hours.
+    /// With a backup every 30 minutes, the newest one is therefore an hour old. Either no backup daemon is running, or
+    /// the backups fail or are too slow. `blockctl job list` tells which.
+    BACKUP_OVERDUE "A scheduled backup is overdue"
+
+    /// Jobs of the backup daemons are waiting, and no daemon has worked on any for two minutes, or for twelve if one is
+    /// waiting for a retry. Check `systemctl status blockd-backup` on the nodes. A daemon takes work only while its
+    /// node's blockd is running. One daemon is enough to resume all jobs.
+    BACKUP_TASKS_STALLED "No backup daemon is working"
+
     /// A blockd renews its certificate after a third of its lifetime, and this one has been unable to. Once the
     /// certificate has expired, the node can reach neither metad nor its peers. The node's log gives the reason,
     /// which is often a full or read-only `state_dir`.
@@ -37,6 +57,14 @@ pub const HEALTH: &[Entry] = entries! {
     /// The daemons have run different releases for more than an hour, so an upgrade is probably unfinished.
     /// That is safe, but the new release's features stay off. `blockctl cluster versions` lists the daemons.
     CLUSTER_VERSIONS_MIXED "Daemons run different releases"
+
+    /// A backup could not be restored, or the drill's command has rejected the restored volume. Assume that the backup
+    /// is unusable. The warning ends when a drill of the volume passes.
+    DRILL_FAILED "A restore drill has failed"
+
+    /// A policy's drill is late by one interval of its schedule, but by at least ten minutes and at most a day. Either
+    /// no backup daemon is running, or the drills, which run one at a time, cannot keep up with the schedule.
+    DRILL_OVERDUE "A scheduled restore drill is overdue"
 
     /// Some blocks are corrupt or unreadable. They are repaired automatically from other replicas, and
     /// guests are unaffected as long as one replica is intact. `blockctl events` reports blocks that
@@ -202,6 +230,11 @@ pub const HEALTH: &[Entry] = entries! {
     /// If they were ahead before, delete the snapshots with `blockctl snapshot delete`.
     SNAPSHOT_IN_FUTURE "Scheduled snapshots are dated in the future"
 
+    /// The standby's data is older than its limit, by default 45 minutes, so a failover would lose everything since.
+    /// Either the other cluster has stopped making backups, or this one cannot apply them. `blockctl standby list`
+    /// shows the lag and any failure. See `docs/guides/disaster-recovery.md`.
+    STANDBY_LAGGING "A standby is too far behind"
+
     /// The file system with the `state_dir` of a blockd or metad has less than 2 % and less than 1 GiB
     /// free, or no free inodes. Without space, a metad exits, and a blockd can neither start nor record
     /// a drive failure. Free space now, but delete nothing inside the state directory.
@@ -210,6 +243,16 @@ pub const HEALTH: &[Entry] = entries! {
     /// The file system with the `state_dir` of a blockd or metad has less than 10 % and less than
     /// 10 GiB free. Free space, but delete nothing inside the state directory.
     STATE_DIR_NEARLY_FULL "System disk is nearly full"
+
+    /// After a loss of metadata, a cold volume was not on hold, and a guest has opened it. That guest does not see the
+    /// volume's data, which is still in the repository. Detach the volume, and run `blockctl tier recall VOLUME`. See
+    /// `docs/guides/lifecycle.md`.
+    TIER_CONFLICT "A cold volume has been used"
+
+    /// The volumes of the tier have grown beyond its maximum size, or were created in its pool. Guests are not
+    /// affected, but no volume is moved into the tier. Move volumes with `blockctl tier move`, or raise the maximum with
+    /// `blockctl tier set`.
+    TIER_FULL "A tier exceeds its maximum size"
 
     /// Some chunks have fewer in-sync replicas than their volume's `min_in_sync`. Writes to them block,
     /// or fail on volumes created with `--fail-when-degraded`. Reads still work. Start the nodes that

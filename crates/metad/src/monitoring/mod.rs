@@ -1,11 +1,13 @@
 //! metad's share of monitoring. The crates `monitor` and `dashboard` contain the logic.
 //!
 //! - [`Observer`] is the leader's part. It receives the nodes' reports, and takes the samples.
+//! - `backups` evaluates the records of the backup daemons.
 //! - [`examinations`] passes the orders of `blockctl doctor` to the nodes.
 //! - [`growth`] enlarges volumes that fill up.
 //! - [`settings`] manages the API tokens and the webhook.
 //! - [`web`] is the thread that every metad runs for the history, the webhook and the dashboard.
 
+mod backups;
 pub mod examinations;
 pub mod growth;
 mod sample;
@@ -32,6 +34,8 @@ pub struct Observer {
     telemetry: Mutex<Telemetry>,
     pub examinations: Examinations,
     latest: tokio::sync::Mutex<Option<sample::Cached>>,
+    /// The parsed records of the backup daemons, as of the latest status.
+    backups: Arc<Mutex<backup::health::State>>,
     /// The forecast from this metad's history, in bytes per day.
     growth_per_day: Mutex<Option<f64>>,
     /// Why the latest delivery to the webhook failed. Empty if it did not.

@@ -39,8 +39,9 @@ async fn ask(members: &Members, request: AdminRequest) -> Result<AdminResponse, 
 }
 
 impl Observer {
-    /// Completes the status of the replicated state with the health of the metads and the nodes' reports.
-    pub fn status(&self, members: &Members, view: ClusterView) -> ClusterStatus {
+    /// Completes the status of the replicated state with the health of the metads, the nodes' reports and the backups.
+    pub async fn status(&self, members: &Members, view: ClusterView) -> Result<ClusterStatus, Status> {
+        let backups = self.backup_checks(members).await?;
         let (roster, (mut checks, metads_survive)) = (members.driver.roster(), members.health(wall_ms()));
         let names = roster.nodes.iter().map(|(id, (name, _))| (id.0, name.as_str()));
         checks.extend(locked(&self.telemetry).checks(
@@ -49,11 +50,12 @@ impl Observer {
             Instant::now(),
             wall_ms(),
         ));
+        checks.extend(backups);
         if crate::access::gate::principal().project().is_some() {
             checks.clear();
         }
         let status = convert::status(view, members.show(), (checks, metads_survive));
-        ClusterStatus { metads: members.issuer.enrolled(&roster), ..status }
+        Ok(ClusterStatus { metads: members.issuer.enrolled(&roster), ..status })
     }
 
     /// Returns a recent sample.
@@ -110,7 +112,8 @@ impl Observer {
             pools =
                 crate::rpc::pools::describe(&members.driver, self.space(), views, &nodes, &drives).await?;
         }
-        let status = self.status(members, *view);
+        let status = self.status(members, *view).await?;
+        let records = self.backup_records(members).await?;
         let sample = ClusterSample {
             time_ms: wall_ms(),
             capacity: Some(capacity::limit_to_pools(capacity::summarize(&nodes, &drives, totals), &pools)),
@@ -120,6 +123,7 @@ impl Observer {
             jobs: jobs.into_iter().map(convert::job).collect(),
             last_event,
             snapshot_failed_ms,
+            records,
             ..locked(&self.telemetry).sample(nodes, drives, Instant::now())
         };
         Ok((sample, daemon::process::cpu_time().saturating_sub(cpu_before)))

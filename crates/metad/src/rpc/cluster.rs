@@ -264,7 +264,7 @@ impl ClusterService for ClusterRpc {
     async fn status(&self, _: Request<v1::StatusRequest>) -> RpcResult<v1::ClusterStatus> {
         match self.execute(&[], AdminRequest::ClusterStatus).await? {
             AdminResponse::Cluster(view) => {
-                Ok(Response::new(self.members.observer.status(&self.members, *view)))
+                self.members.observer.status(&self.members, *view).await.map(Response::new)
             }
             other => Err(unexpected(&other)),
         }
