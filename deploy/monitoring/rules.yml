@@ -72,6 +72,7 @@ groups:
         expr: |
           max by (cluster, code) (max_over_time(blockd_cluster_health_checks{severity="warn",
             code!~"NODE_(DOWN|MAINTENANCE)|METAD_DOWN|VOLUME_(DEGRADED|SINGLE_COPY)",
+            code!~"BACKUP_(DAMAGED|FAILED|OVERDUE|TASKS_STALLED)|DRILL_(FAILED|OVERDUE)|STANDBY_LAGGING|TIER_FULL",
             code!~"DRIVE_(DOWN|FAILING|WEARING_OUT|MEDIA_ERRORS)|CLOCK_SKEW|POLICY_LATE|CERTIFICATE_EXPIRING"}[1m])) > 0
         for: 1h
         labels: {severity: warning}
@@ -157,6 +158,86 @@ groups:
           summary: Snapshots of policy {{ $labels.policy }} are overdue
           description: The number of affected volumes is {{ $value }}. `blockctl policy show {{ $labels.policy }}` gives the reason.
           runbook_url: docs/guides/runbook.md#blockdpolicylate
+
+  - name: blockd-backups
+    rules:
+      - alert: BlockdBackupFailed
+        expr: |
+          count by (cluster, repository) (
+            max by (cluster, repository, volume) (max_over_time(blockd_backup_failed[1m])) == 1
+            or max by (cluster, repository) (max_over_time(blockd_repository_metadata_failed[1m])) == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Backups to repository {{ $labels.repository }} have failed
+          description: The number of failed backups is {{ $value }}. `blockctl cluster status` gives a reason.
+          runbook_url: docs/guides/runbook.md#blockdbackupfailed
+
+      - alert: BlockdBackupOverdue
+        expr: max by (cluster, policy) (max_over_time(blockd_backup_overdue[1m])) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Backups of policy {{ $labels.policy }} are overdue
+          description: The number of affected volumes is {{ $value }}. A restore would lose more data than planned.
+          runbook_url: docs/guides/runbook.md#blockdbackupoverdue
+
+      - alert: BlockdBackupDamaged
+        expr: max by (cluster, repository) (max_over_time(blockd_repository_damaged_backups[1m])) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Repository {{ $labels.repository }} has damaged backups
+          description: The number of backups that cannot be restored completely is {{ $value }}.
+          runbook_url: docs/guides/runbook.md#blockdbackupdamaged
+
+      - alert: BlockdBackupTasksStalled
+        expr: max by (cluster) (max_over_time(blockd_cluster_health_checks{code="BACKUP_TASKS_STALLED"}[1m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: No backup daemon of cluster {{ $labels.cluster }} is working
+          description: Jobs are waiting, but no node runs them. Check `systemctl status blockd-backup`.
+          runbook_url: docs/guides/runbook.md#blockdbackuptasksstalled
+
+      - alert: BlockdDrillFailed
+        expr: max by (cluster, repository, volume) (max_over_time(blockd_drill_failed[1m])) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The restore drill of volume {{ $labels.volume }} has failed
+          description: Its newest backup in {{ $labels.repository }} may be unusable. `blockctl cluster status` gives the reason.
+          runbook_url: docs/guides/runbook.md#blockddrillfailed
+
+      - alert: BlockdDrillOverdue
+        expr: max by (cluster, policy) (max_over_time(blockd_drill_overdue[1m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Restore drills of policy {{ $labels.policy }} are overdue
+          description: The number of volumes whose backups were not tested in time is {{ $value }}.
+          runbook_url: docs/guides/runbook.md#blockddrilloverdue
+
+      - alert: BlockdStandbyLagging
+        expr: |
+          count by (cluster, repository) (max by (cluster, repository, volume) (
+            last_over_time(blockd_standby_lag_seconds[1m]) > last_over_time(blockd_standby_max_lag_seconds[1m])))
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Standbys from repository {{ $labels.repository }} are behind
+          description: The number of standbys whose data is too old is {{ $value }}. See `blockctl standby list`.
+          runbook_url: docs/guides/runbook.md#blockdstandbylagging
+
+      - alert: BlockdTierFull
+        expr: |
+          max by (cluster, tier) (last_over_time(blockd_tier_used_bytes[1m]) / last_over_time(blockd_tier_max_bytes[1m])) > 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The {{ $labels.tier }} tier exceeds its maximum size
+          description: It is at {{ $value | humanizePercentage }} of the maximum, and no volume is moved into it.
+          runbook_url: docs/guides/runbook.md#blockdtierfull
 
   - name: blockd-capacity
     rules:

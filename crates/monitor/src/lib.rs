@@ -9,6 +9,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+pub mod backups;
 pub mod capacity;
 mod collector;
 pub mod history;

@@ -45,6 +45,7 @@ impl Cluster {
         self.add_members(page);
         self.add_volumes(page);
         self.add_work(page);
+        crate::backups::add_to(page, &self.sample, &self.volumes);
         let users = self.users.iter().map(|user| (label("user", &user.name), Gauge(user.expires_ms / 1000)));
         page.add_family(
             "blockd_user_certificate_expiry_timestamp_seconds",

@@ -9,6 +9,7 @@ tests:
       - {series: 'blockd_cluster_health_checks{cluster="a", code="METAD_FEW", severity="warn"}', values: 1x2}
       - {series: 'blockd_cluster_health_checks{cluster="a", code="NODE_MAINTENANCE", severity="warn"}', values: 1x2}
       - {series: 'blockd_cluster_health_checks{cluster="a", code="POLICY_LATE", severity="warn"}', values: 1x2}
+      - {series: 'blockd_cluster_health_checks{cluster="a", code="BACKUP_OVERDUE", severity="warn"}', values: 1x2}
     alert_rule_test:
       - {alertname: BlockdHealthWarning, eval_time: 30m, exp_alerts: []}
       - alertname: BlockdHealthWarning
