@@ -4,6 +4,7 @@ use super::JobId;
 use crate::control::ControlError;
 use crate::selector::InvalidSelector;
 use crate::v1::ErrorDetail;
+use backup::TaskId;
 use proto::exit;
 
 /// The result of a method of [`Cluster`](super::Cluster).
@@ -33,14 +34,31 @@ pub enum Error {
         /// Its final state, and the problem if there was one.
         reason: String,
     },
+    /// A task of the backup daemons ended without completing its work.
+    #[error("job {task} did not complete: {}", detail.message)]
+    TaskFailed {
+        /// The task.
+        task: TaskId,
+        /// The code, the cause and the remedy.
+        detail: Box<ErrorDetail>,
+    },
+    /// The task has succeeded, but a backup daemon of another release has run it.
+    #[error("job {0} is done, but this client cannot read its result; `blockctl job show {0}` displays it")]
+    UnreadableResult(TaskId),
+    /// A setting is invalid. Nothing was changed.
+    #[error("{0}")]
+    InvalidArgument(String),
 }
 
 impl Error {
-    /// Returns the code, the cause and the remedy if metad refused the request. `docs/reference/errors.md` lists
-    /// the codes.
+    /// Returns the code, the cause and the remedy if the request was refused or its task has failed.
+    /// `docs/reference/errors.md` lists the codes.
     #[must_use]
     pub fn refusal(&self) -> Option<&ErrorDetail> {
-        if let Error::Control(ControlError::Refused(detail)) = self { Some(detail) } else { None }
+        match self {
+            Error::Control(ControlError::Refused(detail)) | Error::TaskFailed { detail, .. } => Some(detail),
+            _ => None,
+        }
     }
 
     /// Returns whether the request named an object that does not exist.

@@ -1,10 +1,13 @@
 //! [`Cluster`], the typed interface to the control plane. This file has its methods for volumes and snapshots.
 
+mod backups;
+mod cache;
 mod definitions;
 mod error;
 mod info;
 mod keys;
 mod spec;
+mod tiers;
 mod watch;
 
 pub use error::{Error, Result};

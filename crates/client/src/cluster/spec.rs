@@ -76,8 +76,8 @@ macro_rules! property_methods {
 pub struct Volume {
     pub(super) name: String,
     pub(super) size: Option<u64>,
-    properties: BTreeMap<String, String>,
-    labels: BTreeMap<String, String>,
+    pub(super) properties: BTreeMap<String, String>,
+    pub(super) labels: BTreeMap<String, String>,
 }
 
 impl Volume {

@@ -4,6 +4,7 @@ use super::{Cluster, Event, Result, VolumeMetrics};
 use crate::control::Rpc;
 use crate::v1;
 use api::telemetry::REPORT_INTERVAL;
+use backup::tiers::LIFECYCLE_EVENTS;
 use futures_util::stream::{Stream, StreamExt, unfold};
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -111,6 +112,19 @@ impl Cluster {
             let event = cursor.advance().await;
             Some((event, cursor))
         })))
+    }
+
+    /// Like [`Cluster::watch_events`], but yields only the events about tiers and lifecycle rules. Their kinds include
+    /// `LifecycleMoved`, `LifecycleArchived`, `LifecycleRecalled`, `LifecycleDeleted` and `LifecycleFailed`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the caller's role is confined to a project.
+    pub async fn watch_lifecycle_events(&self) -> Result<Watch<Event>> {
+        let is_wanted = |event: &Result<Event>| {
+            std::future::ready(!matches!(event, Ok(event) if !event.kind.starts_with(LIFECYCLE_EVENTS)))
+        };
+        Ok(Watch(Box::pin(self.watch_events().await?.filter(is_wanted))))
     }
 
     async fn measure(&self, name: &str) -> Result<VolumeMetrics> {

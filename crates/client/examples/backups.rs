@@ -1,0 +1,62 @@
+//! Backs up a volume, tests and restores the backup, and sends the volume to the cold tier and back.
+//!
+//! To run it against a development cluster:
+//!
+//!     blockctl --dir /tmp/dev dev up --backup
+//!     blockctl --dir /tmp/dev repository add nas /tmp/dev-backups
+//!     cargo run -p client --example backups -- /tmp/dev/m1/admin.sock nas
+
+use client::backup::tiers::{Action, Rule, Tier, TierConfig};
+use client::{Cluster, MIB, Volume};
+use std::error::Error;
+
+const DAY_MS: u64 = 86_400_000;
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let [_, socket, repository] = &std::env::args().collect::<Vec<_>>()[..] else {
+        return Err("usage: backups METAD_SOCKET REPOSITORY".into());
+    };
+    run(socket, repository).await
+}
+
+pub async fn run(metad_socket: &str, repository: &str) -> Result<(), Box<dyn Error>> {
+    let cluster = Cluster::connect_to(&[metad_socket]).await?;
+    cluster.create_volume(Volume::new("survey").with_size(16 * MIB)).await?;
+
+    let backup = cluster.create_backup(repository, "survey").await?;
+    let drill = cluster.drill_backup(repository, &backup.id, None).await?;
+    println!("Backup {} can be restored in {} ms", backup.id, drill.restore_ms);
+    let copy = Volume::new("survey-copy").with_size(32 * MIB).with_label("restored", "yes");
+    let copy = cluster.restore_backup(repository, &backup.id, copy).await?;
+    assert_eq!((copy.size, copy.labels["restored"].as_str()), (32 * MIB, "yes"));
+
+    let tier =
+        |location: &str, cost_per_gb| TierConfig { location: location.into(), max_bytes: None, cost_per_gb };
+    cluster.set_tier(Tier::Hot, tier("default", 0.10)).await?;
+    cluster.set_tier(Tier::Cold, tier(repository, 0.01)).await?;
+    let archive = Rule {
+        enabled: true,
+        snapshots: false,
+        pattern: Some("survey*".into()),
+        selector: None,
+        from: None,
+        min_age_ms: Some(90 * DAY_MS),
+        min_bytes: None,
+        max_accesses_per_day: Some(0.1),
+        action: Action::Move(Tier::Cold),
+        changed_ms: 0,
+    };
+    cluster.set_lifecycle_rule("archive", archive).await?;
+    // The volumes are too young for the rule, so this example moves one by hand.
+    assert!(cluster.plan_lifecycle(None).await?.is_empty());
+
+    let mut events = cluster.watch_lifecycle_events().await?;
+    for tier in [Tier::Cold, Tier::Hot] {
+        cluster.move_to_tier("survey", tier).await?;
+        assert_eq!(cluster.volume_tier("survey").await?, Some(tier));
+        println!("{}", events.recv().await?.text);
+    }
+    cluster.delete_lifecycle_rule("archive").await?;
+    Ok(())
+}
