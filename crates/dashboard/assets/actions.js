@@ -1,7 +1,7 @@
 // The dialogs that change the cluster.
 
-import { get, now, path, request } from './api.js';
-import { field, openDialog, select, textInput } from './dialog.js';
+import { get, now, path, request, state } from './api.js';
+import { field, openDialog, select, textInput, toast } from './dialog.js';
 import { h } from './dom.js';
 import * as format from './format.js';
 
@@ -210,6 +210,56 @@ export function cancelJob({ job, kind, target }) {
     async run() {
       await request('POST', path`/jobs/${job}/cancel`);
       return `Cancelled job ${job}`;
+    },
+  });
+}
+
+/** Only an administrator of the cluster can give work to the backup daemons. */
+export const isAdmin = () => state.login.role === 'admin';
+
+export function backUp({ name }, repositories) {
+  const names = repositories.map((repository) => [repository.name, repository.name]);
+  openDialog({
+    title: `Back up ${name}`,
+    text: 'The backup is crash-consistent, and is kept until you delete it.',
+    fields: [field('Repository', select('repository', names, names[0][0]))],
+    submit: 'Back up',
+    async run({ repository }) {
+      await request('POST', '/backups', { repository, volumes: [name] });
+      return `Backing up ${name}. The Backups page shows the progress.`;
+    },
+  });
+}
+
+export async function restoreBackup({ repository, volume }) {
+  const { backups, message } = await get(path`/backups/${repository}/${volume}`).catch((error) => error);
+  if (!backups?.length) return toast(`Cannot restore ${volume}: ${message ?? 'it has no backups'}`, 'error');
+  const choices = backups
+    .toReversed()
+    .map(({ id, taken_ms: taken, damaged }) => [id, `${format.timestamp(taken)}${damaged ? ' (damaged)' : ''}`]);
+  openDialog({
+    title: `Restore ${volume}`,
+    text: `The backup is copied from ${repository} into a new volume. No existing volume changes.`,
+    fields: [
+      volumeNameField('Name of the new volume', `${volume}-restored`),
+      field('Backup', select('backup', choices, choices[0][0])),
+    ],
+    submit: 'Restore',
+    async run({ name, backup }) {
+      await request('POST', '/restores', { repository, backup, name });
+      return `Restoring ${volume} as ${name}`;
+    },
+  });
+}
+
+export function cancelTask({ job, kind, target }) {
+  openDialog({
+    title: `Cancel job ${job}`,
+    text: `The ${kind} of ${target} stops. ${kind === 'restore' ? 'The incomplete volume is erased.' : ''}`,
+    submit: 'Cancel job',
+    async run() {
+      await request('POST', path`/tasks/${job}/cancel`);
+      return `Cancelling job ${job}`;
     },
   });
 }

@@ -44,6 +44,9 @@ export function duration(seconds) {
   return count(Math.max(0, Math.round(seconds / length)), unit);
 }
 
+/** Formats how long some work took, given in milliseconds. */
+export const elapsed = (ms) => (ms < 90000 ? latency(Math.max(ms, 1) / 1000) : duration(ms / 1000));
+
 export const since = (ms) => duration((now() - ms) / 1000);
 export const ago = (ms) => (now() - ms < 5000 ? 'just now' : `${since(ms)} ago`);
 

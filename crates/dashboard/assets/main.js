@@ -11,6 +11,7 @@ import { changes, follow, get, notify, request, state, unfollow } from './api.js
 import { toast } from './dialog.js';
 import { h, patch } from './dom.js';
 import * as format from './format.js';
+import * as backups from './pages/backups.js';
 import * as events from './pages/events.js';
 import * as jobs from './pages/jobs.js';
 import { loginPage } from './pages/login.js';
@@ -25,8 +26,9 @@ import { empty, failure, heading, icon, notice, tone } from './widgets.js';
 const SECTIONS = {
   overview: 'Overview',
   volumes: 'Volumes',
+  backups: 'Backups',
   projects: 'Projects',
-  nodes: 'Nodes and drives',
+  nodes: ['Nodes', h('span.wide', ' and drives')],
   jobs: 'Jobs',
   events: 'Events',
   trash: 'Trash',
@@ -40,6 +42,7 @@ const PAGES = new Map(
     nodes,
     'nodes/': nodes,
     'drives/': nodes,
+    backups,
     projects,
     jobs,
     events,
@@ -159,6 +162,7 @@ function sidebar() {
   const counters = cluster && {
     overview: counter(cluster.checks.length, tone(state.overview.health)),
     volumes: counter(cluster.volumes_unhealthy, 'warn'),
+    backups: counter(cluster.checks.filter(({ code }) => /^(BACKUP|DRILL|STANDBY|TIER)_/.test(code)).length, 'warn'),
     nodes: counter(cluster.nodes - cluster.nodes_up, 'error'),
     jobs: counter(cluster.jobs_running, 'busy'),
   };

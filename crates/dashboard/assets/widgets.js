@@ -9,6 +9,7 @@ const ICONS = {
   overview: 'M3 12h4l3-7 4 14 3-7h4',
   volumes: 'M5 6a7 3 0 0 0 14 0A7 3 0 0 0 5 6v12a7 3 0 0 0 14 0V6M5 12a7 3 0 0 0 14 0',
   nodes: 'M4 4h16v6.5H4zM4 13.5h16V20H4zM7.5 7.25h1M7.5 16.75h1',
+  backups: 'M3 4h18v5H3zM5 9v11h14V9M10 13h4',
   projects: 'M3 5h6l2 3h10v11H3z',
   jobs: 'M21 12a9 9 0 1 1-18 0 9 9 0 0 1 18 0M12 7v5l3 2',
   events: 'M4 6h1M4 12h1M4 18h1M9 6h11M9 12h11M9 18h7',
@@ -29,10 +30,21 @@ export const icon = (name) =>
 
 /** The colour of each state. All others are neutral. */
 const TONES = {
-  ok: ['HEALTH_OK', 'healthy', 'up', 'done', 'in sync'],
-  busy: ['creating', 'growing', 'draining', 'running'],
-  warn: ['HEALTH_WARN', 'warn', 'degraded', 'flapping', 'unconfirmed', 'maintenance', 'stalled', 'stale'],
-  error: ['HEALTH_ERR', 'error', 'down', 'failed', 'failing', 'rolled-back'],
+  ok: ['HEALTH_OK', 'healthy', 'up', 'done', 'in sync', 'current', 'passed'],
+  busy: ['creating', 'growing', 'draining', 'running', 'restoring', 'updating', 'promoting'],
+  warn: [
+    'HEALTH_WARN',
+    'warn',
+    'degraded',
+    'flapping',
+    'unconfirmed',
+    'maintenance',
+    'stalled',
+    'stale',
+    'overdue',
+    'lagging',
+  ],
+  error: ['HEALTH_ERR', 'error', 'down', 'failed', 'failing', 'rolled-back', 'damaged'],
 };
 
 export const tone = (status) => Object.keys(TONES).find((key) => TONES[key].includes(status)) ?? 'neutral';

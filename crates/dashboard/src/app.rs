@@ -5,7 +5,8 @@ use crate::error::{Error, Result};
 use crate::prometheus::Targets;
 use crate::sessions::Sessions;
 use api::tokens::{ADDRESS_HEADER, Authenticator, CALLER_HEADER};
-use api::v1::{ClusterSample, ListVolumesRequest, VolumeSummary};
+use api::v1::{ClusterSample, ListRecordsRequest, ListVolumesRequest, VolumeSummary};
+use backup::health;
 use client::control::{Rpc, RpcResult};
 use monitor::{Monitor, View};
 use std::sync::Arc;
@@ -14,7 +15,8 @@ use tokio::sync::{Mutex, Semaphore};
 use tonic::metadata::MetadataValue;
 
 /// All clients share one list of the volumes for this long, because the leader builds it at real-time priority.
-const VOLUMES_SHARED_FOR: Duration = Duration::from_millis(1500);
+/// The same applies to the records of the backup daemons.
+const SHARED_FOR: Duration = Duration::from_millis(1500);
 /// The number of event streams that one metad serves.
 pub const STREAMS_MAX: usize = 128;
 
@@ -30,6 +32,7 @@ pub struct App {
     /// Each event stream holds one permit.
     pub streams: Arc<Semaphore>,
     volumes: Mutex<Option<(Instant, Arc<[VolumeSummary]>)>>,
+    backups: Mutex<Option<(Instant, Arc<health::State>)>>,
 }
 
 impl App {
@@ -41,6 +44,7 @@ impl App {
             targets: Targets::default(),
             streams: Arc::new(Semaphore::new(STREAMS_MAX)),
             volumes: Mutex::default(),
+            backups: Mutex::default(),
         }
     }
 
@@ -89,6 +93,7 @@ impl App {
     ) -> Result<T> {
         let result = self.call_as(caller, message, method).await;
         *self.volumes.lock().await = None;
+        *self.backups.lock().await = None;
         self.monitor.refresh();
         result
     }
@@ -96,12 +101,23 @@ impl App {
     /// Returns all volumes, sorted by name. The list includes every change that was made through this server.
     pub async fn volumes(&self) -> Result<Arc<[VolumeSummary]>> {
         let mut shared = self.volumes.lock().await;
-        if let Some((_, volumes)) = shared.as_ref().filter(|(at, _)| at.elapsed() < VOLUMES_SHARED_FOR) {
+        if let Some((_, volumes)) = shared.as_ref().filter(|(at, _)| at.elapsed() < SHARED_FOR) {
             return Ok(volumes.clone());
         }
         let mut volumes = self.call(ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
         volumes.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(shared.insert((Instant::now(), volumes.into())).1.clone())
+    }
+
+    /// Returns the state of backups, standbys and tiers. It is as current as [`App::volumes`].
+    pub async fn backups(&self) -> Result<Arc<health::State>> {
+        let mut shared = self.backups.lock().await;
+        if let Some((_, state)) = shared.as_ref().filter(|(at, _)| at.elapsed() < SHARED_FOR) {
+            return Ok(state.clone());
+        }
+        let request = ListRecordsRequest { prefix: backup::WATCHED.into(), changed_since: None };
+        let records = client::records::from_api(self.call(request, Rpc::list_records).await?.records);
+        Ok(shared.insert((Instant::now(), Arc::new(health::State::of(&records)))).1.clone())
     }
 }
 

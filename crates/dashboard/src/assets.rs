@@ -24,6 +24,7 @@ const FILES: &[(&str, &[u8])] = files![
     "index.html",
     "logo.svg",
     "main.js",
+    "pages/backups.js",
     "pages/events.js",
     "pages/jobs.js",
     "pages/login.js",

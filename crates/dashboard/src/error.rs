@@ -50,6 +50,10 @@ impl Error {
         &self.cause
     }
 
+    pub fn has_code(&self, code: u32) -> bool {
+        self.code == format!("E{code}")
+    }
+
     pub fn remedy(self, remedy: impl Into<String>) -> Error {
         Error { remedy: remedy.into(), ..self }
     }

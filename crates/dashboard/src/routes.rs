@@ -4,7 +4,9 @@
 use crate::app::App;
 use crate::auth::{Permission, guard};
 use crate::error::Error;
-use crate::v1::{actions, audit, catalog, cluster, history, keys, login, pools, stream, volumes};
+use crate::v1::{
+    actions, audit, backups, catalog, cluster, history, keys, login, pools, stream, tasks, volumes,
+};
 use crate::{assets, prometheus};
 use axum::middleware::from_fn_with_state;
 use axum::routing::{MethodRouter, delete, get, patch, post, put};
@@ -75,6 +77,15 @@ routes! {
     Read   get    "/api/v1/pools"                                pools::list_pools;
     Read   get    "/api/v1/audit"                                audit::list_audit;
     Read   get    "/api/v1/keys"                                 keys::list_keys;
+    Read   get    "/api/v1/repositories"                         backups::list_repositories;
+    Read   get    "/api/v1/backups"                              backups::list_latest_backups;
+    Read   get    "/api/v1/backups/{repository}/{volume}"        backups::list_backups;
+    Read   get    "/api/v1/backup-policies"                      backups::list_backup_policies;
+    Read   get    "/api/v1/drills"                               backups::list_drills;
+    Read   get    "/api/v1/standbys"                             backups::list_standbys;
+    Read   get    "/api/v1/tiers"                                backups::list_tiers;
+    Read   get    "/api/v1/tasks"                                tasks::list_tasks;
+    Read   get    "/api/v1/tasks/{task}"                         tasks::show_task;
     Change post   "/api/v1/volumes"                              actions::create_volume;
     Change delete "/api/v1/volumes/{volume}"                     actions::delete_volume;
     Change post   "/api/v1/volumes/{volume}/grow"                actions::grow_volume;
@@ -99,6 +110,9 @@ routes! {
     Change post   "/api/v1/pools/{pool}/drives"                  pools::assign_drives;
     Change delete "/api/v1/pools/{pool}"                         pools::delete_pool;
     Change post   "/api/v1/keys/rotate"                          keys::rotate_keys;
+    Change post   "/api/v1/backups"                              tasks::start_backup;
+    Change post   "/api/v1/restores"                             tasks::start_restore;
+    Change post   "/api/v1/tasks/{task}/cancel"                  tasks::cancel_task;
 }
 
 /// Returns the routes, each behind the check of its permission.
@@ -220,7 +234,11 @@ mod tests {
                 | "/history/io"
                 | "/history/capacity",
             )
-            | ("GET", "/nodes" | "/drives" | "/jobs" | "/events" | "/keys") => "admin operator viewer",
+            | ("GET", "/nodes" | "/drives" | "/jobs" | "/events" | "/keys")
+            | ("GET", "/repositories" | "/backups" | "/backups/{repository}/{volume}" | "/backup-policies")
+            | ("GET", "/drills" | "/standbys" | "/tiers" | "/tasks" | "/tasks/{task}") => {
+                "admin operator viewer"
+            }
             ("GET", "/openapi.json" | "/volumes" | "/volumes/{volume}" | "/trash")
             | ("GET", "/volumes/{volume}/properties" | "/projects" | "/classes" | "/pools")
             | ("GET", "/volumes/{volume}/snapshots" | "/volumes/{volume}/tree") => {
@@ -250,6 +268,7 @@ mod tests {
             | ("PUT" | "DELETE", "/projects/{project}")
             | ("PUT" | "PATCH" | "DELETE", "/classes/{class}")
             | ("POST", "/pools/{pool}/drives" | "/keys/rotate")
+            | ("POST", "/backups" | "/restores" | "/tasks/{task}/cancel")
             | ("DELETE", "/pools/{pool}") => "admin",
             ("PATCH", "/projects/{project}") => "admin admin:lab",
             _ => panic!("this test does not know the route {action}"),

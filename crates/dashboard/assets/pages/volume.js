@@ -21,6 +21,7 @@ import {
   time,
   volumeLink,
 } from '../widgets.js';
+import { backupState, drillState } from './backups.js';
 
 /** The tree is expensive, so it is fetched this rarely unless there is a sign that it has changed. */
 const TREE_INTERVAL_MS = 20000;
@@ -41,7 +42,7 @@ const SETTINGS = {
 export function open({ name, reload }) {
   const charts = new IoCharts({ volume: name });
   const expanded = new Set();
-  let volume, settings, tree, treeVersion;
+  let volume, settings, tree, treeVersion, backups;
 
   async function load() {
     volume = await get(path`/volumes/${name}`);
@@ -55,7 +56,11 @@ export function open({ name, reload }) {
       tree = new Map(Object.entries((await get(path`/volumes/${name}/tree`)).volumes));
       treeVersion = version;
     };
-    await Promise.all([charts.load(), version !== treeVersion && loadTree()]);
+    const loadBackups = async () => {
+      const routes = ['/repositories', path`/backups?volume=${name}`, path`/drills?volume=${name}`];
+      backups = Object.assign(...(await Promise.all(routes.map(get))));
+    };
+    await Promise.all([charts.load(), loadBackups(), version !== treeVersion && loadTree()]);
   }
 
   function branch(key, items, describe) {
@@ -82,16 +87,19 @@ export function open({ name, reload }) {
 
   function view() {
     const snapshots = snapshotsOf(name, [name]);
+    const status = [volume.encrypted && lock(), badge(volume.state), volume.hold && badge(volume.hold.kind)];
+    const canBackUp = actions.isAdmin() && !volume.hold && backups.repositories.length > 0;
     return [
       heading(
-        { title: name, parent: ['#/volumes', 'Volumes'], status: [volume.encrypted && lock(), badge(volume.state)] },
+        { title: name, parent: ['#/volumes', 'Volumes'], status },
         action('Snapshot', () => actions.createSnapshot(volume), 'primary'),
+        canBackUp && action('Back up', () => actions.backUp(volume, backups.repositories)),
         action('Clone', () => actions.cloneVolume({ volume: name })),
         action('Grow', () => actions.growVolume(volume)),
         action('Delete', () => actions.deleteVolume(volume), 'danger'),
       ),
       h('div.problems', problems(volume)),
-      h('section.card.properties', properties(volume, settings)),
+      h('section.card.properties', properties(volume, settings, backups)),
       h('div.subheading', h('h2', 'Guest I/O'), charts.rangePicker(reload)),
       charts.view(volume.io),
       h(
@@ -119,12 +127,13 @@ export function open({ name, reload }) {
   return { title: name, needsLeader: true, load, view, close: () => charts.close() };
 }
 
-function problems({ name, session, faults, resync, inherits_plaintext: inheritsPlaintext }) {
+function problems({ name, hold, session, faults, resync, inherits_plaintext: inheritsPlaintext }) {
   const fault = ({ node, reason, action: remedy }) =>
     `${node ? `${node}: ${reason}` : format.sentence(reason)}; ${remedy}.`;
   const progress =
     resync.left_bytes > 0 && `Resync: ${format.bytes(resync.left_bytes)} left at ${format.throughput(resync.rate)}.`;
   return [
+    hold && notice('warn', 'Guests cannot open this volume', `It is ${hold.reason}`),
     Boolean(session?.waiting) &&
       notice('error', `I/O is blocked: ${session.waiting}`, [
         'To find the cause, run ',
@@ -141,7 +150,20 @@ function problems({ name, session, faults, resync, inherits_plaintext: inheritsP
   ];
 }
 
-function properties(volume, settings) {
+/** Returns the entries for the latest backup and drill in each repository. */
+function backupFacts({ repositories, volumes, drills }) {
+  const entry = (term, { repository, failure }, ms, status) => [
+    repositories.length > 1 ? `${term} (${repository})` : term,
+    h('span.marked', { title: failure }, ms ? time(ms) : muted('None'), badge(status)),
+  ];
+  return [
+    repositories.length > 0 && volumes.length === 0 && ['Last backup', muted('None')],
+    ...volumes.map((row) => entry('Last backup', row, row.backup?.taken_ms, backupState(row))),
+    ...drills.map((drill) => entry('Last drill', drill, drill.finished_ms, drillState(drill))),
+  ];
+}
+
+function properties(volume, settings, backups) {
   const { session, parent, policies, published_to: hosts } = volume;
   const attachment =
     session?.kind === 'guest'
@@ -161,6 +183,7 @@ function properties(volume, settings) {
     // A parent with a space in its name is in the trash, or is a state from before a rollback.
     parent && ['Based on', parent.includes(' ') ? parent : volumeLink(parent)],
     policies.length > 0 && ['Snapshot policies', policies.join(', ')],
+    ...(volume.hold ? [] : backupFacts(backups)),
     hosts.length > 0 && ['Published to', hosts.join(', ')],
     ...Object.entries(SETTINGS).map(setting),
     Object.keys(volume.labels).length > 0 && ['Labels', format.pairs(volume.labels)],
@@ -186,12 +209,16 @@ function replicas({ placement, faults }) {
 
 function snapshotRow(snapshot) {
   const { created_ms: created, policy, protect_until_ms: protectedUntil, labels } = snapshot;
+  // The backup daemons' labels mean nothing to a reader, except for where the snapshot was backed up.
+  const repositories = Object.keys(labels).flatMap((key) => /^blockd\.backup\.(.+)/.exec(key)?.[1] ?? []);
+  const ownLabels = Object.entries(labels).filter(([key]) => !/^blockd\.(backup|held)/.test(key));
   const notes = [
     snapshot.sealed ? time(created) : 'In progress',
     policy && ` · policy ${policy}`,
+    repositories.length > 0 && ` · in ${repositories.join(', ')}`,
     protectedUntil > now() && ` · protected until ${format.timestamp(protectedUntil)}`,
   ];
-  const tags = Object.entries(labels).map(([key, value]) => h('span.tag', `${key}=${value}`));
+  const tags = ownLabels.map(([key, value]) => h('span.tag', `${key}=${value}`));
   return h(
     'div.row',
     icon('snapshot'),

@@ -47,7 +47,7 @@ const COLUMNS = [
   {
     title: 'State',
     sort: 'state',
-    cell: (volume) => badge(volume.oldest_request_ms > STALLED_MS ? 'stalled' : volume.state),
+    cell: (volume) => badge(volume.oldest_request_ms > STALLED_MS ? 'stalled' : (volume.state === 'healthy' && volume.hold?.kind) || volume.state),
   },
   { title: 'Attached to', class: 'wide', cell: ({ attached }) => (attached ? nodeLink(attached) : muted(format.NONE)) },
   { title: 'Copies', class: 'number wide', cell: ({ copies }) => copies },

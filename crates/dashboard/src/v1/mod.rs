@@ -5,6 +5,7 @@
 
 pub mod actions;
 pub mod audit;
+pub mod backups;
 pub mod catalog;
 pub mod cluster;
 pub mod history;
@@ -12,6 +13,7 @@ pub mod keys;
 pub mod login;
 pub mod pools;
 pub mod stream;
+pub mod tasks;
 mod types;
 pub mod volumes;
 

@@ -90,10 +90,26 @@ struct VolumeSummary {
     class: Option<String>,
     labels: BTreeMap<String, String>,
     encrypted: bool,
+    hold: Option<Hold>,
     /// The node on which a guest is attached.
     attached: Option<String>,
     #[serde(flatten)]
     activity: Activity,
+}
+
+/// The reason why no guest can open a volume.
+#[derive(Serialize, ToSchema)]
+struct Hold {
+    /// Such as `standby`, `cold` or `restoring`.
+    kind: String,
+    /// Completes the sentence "Volume NAME is ...".
+    reason: String,
+}
+
+impl From<v1::Hold> for Hold {
+    fn from(v1::Hold { kind, reason }: v1::Hold) -> Hold {
+        Hold { kind, reason }
+    }
 }
 
 /// Searches, sorts and pages `all`, which is sorted by name.
@@ -142,6 +158,7 @@ fn select(all: &[v1::VolumeSummary], sample: &v1::ClusterSample, query: &Volumes
         class: non_empty(&volume.class),
         labels: volume.labels.clone().into_iter().collect(),
         encrypted: volume.encrypted,
+        hold: volume.hold.clone().map(Hold::from),
         attached: (volume.attached_node != 0).then(|| node_name(sample, volume.attached_node)),
         activity: busy.get(&*volume.name).map(|volume| Activity::from(*volume)).unwrap_or_default(),
     });
@@ -207,6 +224,7 @@ pub struct Volume {
     key: Option<String>,
     /// Whether it is encrypted, and still reads blocks from an unencrypted parent.
     inherits_plaintext: bool,
+    hold: Option<Hold>,
     session: Option<Session>,
     placement: Vec<Placement>,
     faults: Vec<Fault>,
@@ -307,6 +325,7 @@ pub async fn show_volume(State(app): Shared, caller: By, Path(name): Path<String
         encrypted: !volume.key.is_empty(),
         key: non_empty(&volume.key),
         inherits_plaintext: volume.inherits_plaintext,
+        hold: volume.hold.map(Hold::from),
         session,
         placement: placement.collect(),
         faults: faults.collect(),
