@@ -13,12 +13,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const PROGRAMS: [&str; 4] = ["blockd", "metad", "blockctl", "blockd-map"];
+const PROGRAMS: [&str; 5] = ["blockd", "metad", "blockctl", "blockd-map", "blockd-backup"];
+/// The options with which cargo selects the packages of those programs.
+const PACKAGES: &str = "-p blockd -p metad -p blockctl -p mapper -p backupd";
 const MAINTAINER: &str = "The blockd authors <blockd@users.noreply.github.com>";
 const NEXT_VERSION_FEATURES: &str = "--features blockd/next-version,metad/next-version";
 
 /// The files of `deploy/debian` that are installed unchanged, each with its destination and mode.
-const FILES: [(&str, &str, u32); 18] = [
+const FILES: [(&str, &str, u32); 19] = [
     ("preinst", "DEBIAN/preinst", 0o755),
     ("postinst", "DEBIAN/postinst", 0o755),
     ("prerm", "DEBIAN/prerm", 0o755),
@@ -26,6 +28,7 @@ const FILES: [(&str, &str, u32); 18] = [
     // Debian 12's tools look for units below /lib, which is a link to /usr/lib in both releases.
     ("blockd.service", "lib/systemd/system/blockd.service", 0o644),
     ("blockd.socket", "lib/systemd/system/blockd.socket", 0o644),
+    ("blockd-backup.service", "lib/systemd/system/blockd-backup.service", 0o644),
     ("blockd-smart.service", "lib/systemd/system/blockd-smart.service", 0o644),
     ("blockd-smart.timer", "lib/systemd/system/blockd-smart.timer", 0o644),
     ("metad.service", "lib/systemd/system/metad.service", 0o644),
@@ -128,10 +131,7 @@ fn programs(options: &Options) -> Result<PathBuf> {
     // The next version stays out of target/dist, from which people install.
     let (profile, dir) = if options.dev { ("dev", "debug") } else { ("release", "release") };
     let features = if options.next_version { NEXT_VERSION_FEATURES } else { "" };
-    cargo(&format!(
-        "build --quiet --bins --profile {profile} -p blockd -p metad -p blockctl -p mapper {features}"
-    ))
-    .run_attached()?;
+    cargo(&format!("build --quiet --bins --profile {profile} {PACKAGES} {features}")).run_attached()?;
     Ok(binaries::target_dir().join(dir))
 }
 
@@ -189,13 +189,13 @@ impl Tree {
         for (shell, path) in COMPLETIONS {
             self.write(path, Command::new(bin.join("blockctl")).args(["completion", shell]).run()?, 0o644)?;
         }
-        self.directory("etc/blockd").map(drop)
+        self.directory("etc/blockd/hooks").map(drop)
     }
 
     fn add_documents(&self, version: &str, time: &str) -> Result<()> {
         let (name, changelog) = changelog(version, time)?;
         let news = fs::read_to_string("CHANGELOG.md")?;
-        let licenses = third_party_licenses("-p blockd -p metad -p blockctl -p mapper")?;
+        let licenses = third_party_licenses(PACKAGES)?;
         for (name, text) in [(name, changelog), ("NEWS", news), ("third-party-licenses", licenses)] {
             let path = format!("usr/share/doc/blockd/{name}");
             self.write(&path, text, 0o644)?;

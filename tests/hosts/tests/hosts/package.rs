@@ -57,6 +57,7 @@ fn the_package_keeps_its_promises_on_debian_12_and_13() -> Result<()> {
             host.sh("[ $(systemctl is-active metad blockd blockd.socket | grep -c inactive) = 3 ]")?;
             host.sh("systemd-analyze verify --man=no metad.service blockd.service blockd.socket")?;
             host.sh("systemd-analyze verify --man=no blockd-smart.service blockd-smart.timer")?;
+            host.sh("systemd-analyze verify --man=no blockd-backup.service")?;
             host.sh("zgrep -q EXAMPLES /usr/share/man/man1/blockctl-volume-create.1.gz")?;
             host.sh(&format!("blockctl cluster init --address {}", host.address()))?;
             host.sh(&format!("blockctl drive add {} --yes", host.drives()[0]))?;
@@ -109,7 +110,7 @@ fn check_restarts(host: &Host) -> Result<()> {
         eventually(90, || {
             let new = pids()?;
             ensure!(new.iter().all(|pid| pid != "0" && !old.contains(pid)), "{old:?} became {new:?}");
-            host.sh("systemctl is-active metad && systemctl is-active blockd")
+            host.sh("for unit in metad blockd blockd-backup; do systemctl is-active $unit || exit; done")
         })?;
         eventually(60, || read(host, "data", 1))
     };
@@ -156,6 +157,7 @@ fn check_purge(host: &Host) -> Result<()> {
     let checksum = || host.sh(&format!("cksum {}", host.drives()[0]));
     // blockd writes to the drive when it stops.
     host.sh("systemctl stop blockd.socket blockd")?;
+    eventually(60, || host.sh("! systemctl is-active blockd-backup"))?;
     let before = checksum()?;
     host.sh("apt-get purge -y blockd")?;
     host.sh("[ ! -e /usr/bin/blockd ] && [ ! -e /run/metad/admin.sock ] && ! systemctl is-active metad")?;
