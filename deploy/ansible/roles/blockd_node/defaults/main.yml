@@ -10,3 +10,4 @@ blockd_node_overwrite_serials: []
 blockd_node_may_create_cluster: true
 blockd_node_key_file: ""
 blockd_node_vault_token: ""
+blockd_node_hooks: []

@@ -49,3 +49,8 @@ argument_specs:
         type: str
         default: ""
         no_log: true
+      blockd_node_hooks:
+        description: Executables on the controller to install in /etc/blockd/hooks. Other hooks there are left alone.
+        type: list
+        elements: str
+        default: []

@@ -19,6 +19,11 @@
   ansible.builtin.import_tasks: keys.yml
   when: blockd_node_key_file | length > 0 or blockd_node_vault_token | length > 0
 
+# Any node may run a backup or a drill as soon as it has joined.
+- name: Install the hooks for backups and drills
+  ansible.builtin.import_tasks: hooks.yml
+  when: blockd_node_hooks | length > 0 and not blockd_node_witness
+
 - name: Create the cluster if there is none
   when: blockd_node_members | length == 0
   any_errors_fatal: true

@@ -46,6 +46,23 @@
           loop: "{{ ['metad'] + (['blockd'] if blockd_package_host.has_node else []) }}"
           changed_when: false
 
+        # It restarts beside blockd, so it may be a little later. The administrator may have masked it.
+        - name: Wait for the new backup daemon
+          ansible.builtin.command:
+            argv:
+              - sh
+              - -ec
+              - >-
+                [ "$(systemctl show --value --property LoadState "$0")" != loaded ]
+                || [ "/proc/$(systemctl show --value --property MainPID "$0")/exe" -ef "/usr/bin/$0" ]
+              - blockd-backup
+          register: blockd_upgrade_backup_daemon
+          until: blockd_upgrade_backup_daemon.rc == 0
+          retries: 100
+          delay: 1
+          changed_when: false
+          when: blockd_package_host.has_node and not ansible_check_mode
+
       # After a failure too, so that the cluster rebuilds the replicas of a node that stays down.
       always:
         - name: Turn maintenance off
