@@ -3,8 +3,8 @@
 use crate::repositories::{self, Repo};
 use crate::transfer::{self, Contents};
 use crate::volumes::{self, NewVolume};
-use crate::{Error, Job, Outcome, Result};
-use backup::RestoreWork;
+use crate::{Daemon, Error, Job, Outcome, Result};
+use backup::{RestoreWork, Task};
 use client::records::Commit;
 use proto::exit;
 use proto::text::format_size;
@@ -20,8 +20,27 @@ const PINNED: &str = "pinned";
 /// The checkpoint that is set once the volume must no longer be deleted.
 const COMPLETE: &str = "complete";
 
+const PIN_PREFIX: &str = "task ";
+/// The age in seconds at which the pin of a restore or a drill is taken to be abandoned. Each attempt renews it.
+const PIN_AGE_MAX: u64 = 30 * 86_400;
+
 fn pin_name(job: &Job) -> String {
-    format!("task {}", job.tag())
+    format!("{PIN_PREFIX}{}", job.tag())
+}
+
+/// Removes the pins that restores and drills have left, for example because their cluster was lost.
+pub async fn remove_abandoned_pins(daemon: &Daemon, repo: &Repo) -> Result<()> {
+    let mut tasks = daemon.records().all::<Task>();
+    tasks.retain(|task| !task.value.state.has_ended());
+    for pin in repo.pins().await? {
+        if pin.name.starts_with(PIN_PREFIX)
+            && pin.time.saturating_add(PIN_AGE_MAX) < daemon::wall_ms() / 1000
+            && tasks.iter().all(|task| !pin.name.ends_with(&format!("-{}", task.value.id)))
+        {
+            repo.unpin(&pin.backup, &pin.name).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Finds the backup of a volume, and pins it until [`unpin`], so that no retention deletes it meanwhile.

@@ -120,6 +120,7 @@ pub async fn apply_retention(
 pub async fn prune(job: &Job, work: &PruneWork) -> Result<Outcome> {
     let daemon = &*job.daemon;
     let repo = repositories::open(daemon, &work.repository).await?;
+    super::restore::remove_abandoned_pins(daemon, &repo).await?;
     let mut deleted = Vec::new();
     if let Some(volume) = &work.volume {
         if let Some(hold) = volumes::find(daemon, volume).await?.and_then(|volume| volume.hold) {
