@@ -85,7 +85,7 @@ impl Command {
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "repository add nas /mnt/nas/blockd",
-    "repository add offsite s3://backups/lab --s3-endpoint https://s3.lan --credentials-file s3",
+    "repository add far s3://backups/lab --s3-endpoint https://s3.lan --credentials-file s3",
     "repository add nas /mnt/nas/blockd --key-file nas.key",
 ))]
 pub struct Add {
