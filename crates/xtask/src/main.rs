@@ -3,6 +3,7 @@
 //! Cargo builds this program before any task can start, so it links none of the daemons. It builds them with
 //! cargo and runs them through the [`e2e`] library. Each larger task has a module of the same name.
 
+mod backups;
 mod bench;
 mod demo;
 mod fuzz;
@@ -73,6 +74,10 @@ enum Task {
     /// Unless `vault` is on the PATH, the command installs it from conda-forge into target/vault, with micromamba,
     /// mamba or conda. If BLOCKD_BIN_DIR is set, it tests the programs in that directory instead of building them.
     Vault,
+    /// Test backups with a real S3 server, with nodes that are killed, and for their speed
+    ///
+    /// Unless `garage` is on the PATH, the command installs it from conda-forge into target/garage.
+    Backups,
     /// Record the formats of the current version in tests/fixtures/releases, as part of making a release
     Fixtures,
     /// Measure performance and compare it with the project's targets
@@ -123,6 +128,7 @@ fn run(task: Task) -> Result<()> {
         Task::Guests(options) => guests::run(options),
         Task::Monitoring(options) => monitoring::run(&options),
         Task::Vault => vault::run(),
+        Task::Backups => backups::run(),
         Task::Fixtures => record_fixtures(),
         Task::Bench(benchmark) => benchmark.run(),
         Task::Fuzz(options) => fuzz::run(&options),

@@ -29,7 +29,7 @@ pub fn cargo(args: &str) -> Command {
 pub fn dev() -> Result<PathBuf> {
     prebuilt_or(|| {
         build_like_tests(
-            "--bin blockd --bin metad --bin blockctl --bin blockd-map --bin blockd-csi \
+            "--bin blockd --bin metad --bin blockctl --bin blockd-map --bin blockd-csi --bin blockd-backup \
              --bin forgetful --bin jepsen-like",
         )
     })
@@ -42,7 +42,7 @@ pub fn release() -> Result<PathBuf> {
         // Built separately so that their dependencies' features, FUSE's in particular, do not reach the
         // daemons.
         build("release", "-p forgetful -p jepsen-like")?;
-        build("release", "-p blockd -p metad -p blockctl -p mapper")
+        build("release", "-p blockd -p metad -p blockctl -p mapper -p backupd")
     })
 }
 
@@ -55,9 +55,9 @@ pub fn dist() -> Result<PathBuf> {
 ///
 /// Only blockd is on the data path, so only blockd gets the slow `dist` profile.
 pub fn build_dist() -> Result<PathBuf> {
-    let release = build("release", "-p metad -p blockctl -p mapper")?;
+    let release = build("release", "-p metad -p blockctl -p mapper -p backupd")?;
     let dist = build("dist", "-p blockd")?;
-    for name in ["metad", "blockctl", "blockd-map"] {
+    for name in ["metad", "blockctl", "blockd-map", "blockd-backup"] {
         let (from, to) = (release.join(name), dist.join(name));
         // A running executable cannot be overwritten, but it can be unlinked.
         let _ = std::fs::remove_file(&to);

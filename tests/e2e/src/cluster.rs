@@ -314,7 +314,8 @@ impl Cluster {
 
     /// Prints the end of each daemon's log and copies the logs to the work directory.
     fn save_logs(&self) {
-        for daemon in ["m1", "m2", "m3"].map(String::from).into_iter().chain(self.nodes()) {
+        let backups = (1..=self.nodes).map(|number| format!("b{number}"));
+        for daemon in ["m1", "m2", "m3"].map(String::from).into_iter().chain(self.nodes()).chain(backups) {
             let Ok(log) = std::fs::read(self.dir.join(&daemon).join("log")) else { continue };
             let text = String::from_utf8_lossy(&log);
             let lines: Vec<&str> = text.lines().collect();

@@ -10,11 +10,12 @@
 //! The long tests are `#[ignore]`d. They use release binaries, run one at a time, and fail instead of being
 //! skipped if a prerequisite is missing. Their groups are `clients::`, `faults::`, `volumes::`, `operations::`,
 //! `simulator::` and `clean_room::`. `cargo xtask monitoring` runs those that need Prometheus or a browser, and
-//! `cargo xtask vault` the one that needs Vault.
+//! `cargo xtask vault` the one that needs Vault. `cargo xtask backups` runs those that need an S3 server.
 //!
 //! The default tests wait for conditions and never assert how long something took; `cargo xtask bench` does
 //! that. The `e2e` library documents the helpers and the environment variables.
 
+mod backups;
 mod clean_room;
 mod clients;
 mod data_path;

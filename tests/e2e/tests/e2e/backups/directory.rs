@@ -1,0 +1,167 @@
+//! Backups to a directory, with one cluster.
+
+use super::*;
+use e2e::{Host, eventually, wait_until};
+use std::collections::BTreeSet;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+#[test]
+fn backups_restore_exactly_and_their_damage_is_found() -> Result<()> {
+    let cluster = Host::shared()?.cluster(3).start()?;
+    let url = cluster.path("repo").display().to_string();
+    cluster.refused(&format!("repository add r {url}"), "E2835")?;
+    cluster.ctl("dev up --backup")?;
+    add_repository(&cluster, &url)?;
+    std::fs::write(cluster.path("wrong"), format!("blockd-key-{}", "0".repeat(64)))?;
+    cluster
+        .refused(&format!("repository add again {url} --key-file wrong"), "E2822")?
+        .mentions(&["wrong key"])?;
+    assert_eq!(cluster.json("repository list")?.strings("repositories", "name")?, ["r"]);
+
+    let mut guest = Guest::start(&cluster, "n2", "web", 6, "")?;
+    let images = twenty_backups(&cluster, &mut guest)?;
+    one_percent_costs_under_three(&cluster, 100)?;
+    a_restore_is_held_and_survives_its_daemon(&cluster)?;
+    a_policy_runs_its_hooks_and_drills(&cluster)?;
+    damage_is_found_and_repaired(&cluster, &mut guest)?;
+    guest.client.disconnect();
+
+    cluster.ctl("dev down")?;
+    let (id, image) = images.first_key_value().context("no backup")?;
+    check_file(&cluster, &url, id, image)?;
+    without_cluster(&cluster, "backup list --key-file wrong", &url)?.error_code("E2822")?;
+    ensure!(
+        without_cluster(&cluster, "backup list web --key-file key", &url)?.success()?.text().contains(id)
+    );
+    without_cluster(&cluster, "backup verify web --key-file key", &url)?.success()?;
+    without_cluster(&cluster, "backup restore .metadata --to-file meta --key-file key", &url)?.success()?;
+    // The command checks the file before it asks for confirmation.
+    cluster.refused("cluster restore meta", "E1921")?;
+    cluster.destroy()
+}
+
+/// Waits until a job is running and has made progress, and returns the backup daemon that runs it.
+pub fn wait_for_progress(cluster: &Cluster, job: &str) -> Result<String> {
+    eventually(60, || {
+        let shown = cluster.json(&format!("job show {job}"))?;
+        ensure!(shown["state"] == "running" && shown.uint("total_bytes")? > 0, "{shown}");
+        Ok(shown.string("node")?.replace('n', "b"))
+    })
+}
+
+fn a_restore_is_held_and_survives_its_daemon(cluster: &Cluster) -> Result<()> {
+    cluster.ctl("key generate")?;
+    let guest = Guest::start(cluster, "n1", "db", 2, "--encrypt --set iops=5000 --label app=db")?;
+    cluster.ctl("backup create db")?;
+    // At this rate, the restore never ends. The repository's limit is read again by each attempt.
+    cluster.ctl("repository set r --bwlimit 1KB/s")?;
+    let start = |name: &str| cluster.json(&format!("backup restore db --as {name} --size 3MiB --no-wait"));
+    let (kept, cancelled) = (start("copy")?, start("unwanted")?);
+    let (kept, cancelled) = (kept.string("jobs/0")?, cancelled.string("jobs/0")?);
+    let daemon = wait_for_progress(cluster, kept)?;
+    wait_for_progress(cluster, cancelled)?;
+    ensure!(read_uri(&cluster.uri("n1", "copy")).is_err(), "an incomplete volume was attached");
+    cluster.refused("backup delete --volume db --yes", "E2827")?;
+    cluster.ctl(&format!("job cancel {cancelled}"))?;
+    cluster.kill(&daemon)?;
+    cluster.ctl("repository set r --bwlimit 0")?;
+    cluster.start(&daemon)?;
+    ensure!(cluster.json(&format!("job wait {kept}"))?.uint("attempts")? >= 2);
+    cluster.command(&format!("job wait {cancelled}")).outcome()?.exit_code(1)?;
+    ensure!(!cluster.volumes()?.contains(&"unwanted".into()), "the incomplete volume was not erased");
+
+    ensure!(read_uri(&cluster.uri("n3", "copy"))? == [guest.image, vec![0; CHUNK]].concat());
+    let (original, copy) = (cluster.show("db")?, cluster.show("copy")?);
+    assert_eq!((&copy["labels"], &copy["encrypted"]), (&original["labels"], &true.into()), "{copy}");
+    ensure!(cluster.ctl("volume get copy")?.contains("5000"), "a property was lost");
+    guest.client.disconnect();
+    Ok(())
+}
+
+fn install_hook(cluster: &Cluster, name: &str, script: &str) -> Result<()> {
+    let (dir, mode) = (cluster.dir().join("hooks"), std::fs::Permissions::from_mode(0o755));
+    std::fs::create_dir_all(&dir)?;
+    std::fs::set_permissions(&dir, mode.clone())?;
+    std::fs::write(dir.join(name), format!("#!/bin/sh\n{script}\n"))?;
+    Ok(std::fs::set_permissions(dir.join(name), mode)?)
+}
+
+/// `db` and `copy` have the label that the policy selects, and `web` is attached on n2.
+fn a_policy_runs_its_hooks_and_drills(cluster: &Cluster) -> Result<()> {
+    let log = cluster.path("hooks.log");
+    install_hook(cluster, "log", &format!("echo \"$@\" $BLOCKD_SOURCE_VOLUME >> {}", log.display()))?;
+    cluster.ctl("backup policy create local --volumes web --preset config-1y --freeze log")?;
+    let jobs = cluster.json("backup policy run local --no-wait")?;
+    assert_eq!(cluster.json(&format!("job wait {}", jobs.string("jobs/1")?))?["node"], "n2");
+    cluster.ctl("backup policy delete local --yes")?;
+    std::fs::remove_file(&log)?;
+
+    let options = "--group --freeze log --thaw log --drill-schedule yearly --drill-command log";
+    cluster.ctl(&format!(
+        "backup policy create db --selector app=db --schedule yearly --keep-last 5 {options}"
+    ))?;
+    cluster.refused("repository remove r --yes", "E2836")?;
+    std::fs::write(cluster.dir().join("clock-offset"), "800d")?;
+    wait_until("the scheduled backups and drills have ended", 120, || {
+        let shown = cluster.json("backup policy show db")?;
+        let is_done =
+            |volume: &serde_json::Value| volume["drill"].is_object() && volume["backup"]["policy"] == "db";
+        let jobs = cluster.json("job list")?.strings("jobs", "state")?;
+        Ok(shown.list("selected")?.iter().all(is_done)
+            && !jobs.iter().any(|state| state == "running" || state == "queued"))
+    })?;
+    let log = std::fs::read_to_string(log)?;
+    let (drills, hooks): (Vec<_>, Vec<_>) = log.lines().partition(|line| line.starts_with("drill-"));
+    assert_eq!(hooks, ["freeze db copy", "thaw db copy"], "missed runs are made up for once");
+    assert_eq!(
+        BTreeSet::from_iter(drills.iter().filter_map(|line| line.split(' ').nth(1))),
+        ["copy", "db"].into()
+    );
+    ensure!(!cluster.volumes()?.iter().any(|name| name.starts_with("drill-")), "a scratch volume remains");
+    ensure!(cluster.json("backup show db")?["drill"]["failure"].is_null());
+    cluster.ctl("backup policy delete db --yes").map(drop)
+}
+
+fn files(dir: &Path) -> Result<BTreeSet<PathBuf>> {
+    let mut found = BTreeSet::new();
+    for entry in std::fs::read_dir(dir)? {
+        let path = entry?.path();
+        found.extend(if path.is_dir() { files(&path)? } else { [path].into() });
+    }
+    Ok(found)
+}
+
+fn damage_is_found_and_repaired(cluster: &Cluster, guest: &mut Guest) -> Result<()> {
+    let data = cluster.path("repo/data");
+    let before = files(&data)?;
+    guest.write(0, 2 * CHUNK)?;
+    let affected =
+        BTreeSet::from([back_up(cluster, "backup create web")?, back_up(cluster, "backup create web")?]);
+    let mut chunks = Vec::from_iter(files(&data)?.difference(&before).cloned());
+    chunks.retain(|path| path.metadata().is_ok_and(|metadata| metadata.len() > MIB));
+    ensure!(chunks.len() == 2, "expected two new chunks: {chunks:?}");
+    let mut flipped = std::fs::read(&chunks[0])?;
+    flipped[12_345] ^= 4;
+    for (problem, chunk) in [("corrupt", &chunks[0]), ("missing", &chunks[1])] {
+        if problem == "corrupt" {
+            std::fs::write(chunk, &flipped)?
+        } else {
+            std::fs::remove_file(chunk)?
+        }
+        let named = Vec::from_iter(affected.iter().map(String::as_str).chain([problem]));
+        cluster.refused("backup drill web", "E2825")?.mentions(&named)?;
+        ensure!(
+            cluster.json("backup show web")?["drill"]["failure"].is_string(),
+            "the failure was not recorded"
+        );
+        let found = cluster.command("backup verify web --format json").outcome()?.exit_code(1)?.json()?;
+        assert_eq!(BTreeSet::from_iter(found.strings("damaged", "backup")?), affected);
+        // The volume still has the data, so its next backup repairs the others.
+        let repairing = back_up(cluster, "backup create web")?;
+        cluster.ctl(&format!("backup delete {repairing} --yes"))?;
+        cluster.ctl("backup verify web")?;
+    }
+    assert_eq!(cluster.json("repository show r")?.list("damaged")?.len(), 0);
+    Ok(())
+}
