@@ -6,12 +6,15 @@
 use super::http::Https;
 use super::webdriver::{Browser, ENTER};
 use anyhow::{Context, Result, ensure};
+use backup::tiers::Standby;
+use client::nbd_client::{Client, Settings};
+use client::records::Commit;
 use e2e::{Cluster, Host, Json, Run, eventually, prerequisites};
 use serde_json::json;
 use std::path::Path;
 
 const MARKUP: &str = "<img src=x onerror=window.injected=1><b>bold</b>";
-const SECTIONS: [&str; 6] = ["overview", "volumes", "nodes", "jobs", "events", "trash"];
+const SECTIONS: [&str; 7] = ["overview", "volumes", "backups", "nodes", "jobs", "events", "trash"];
 const PASSWORD: &str = "//input[@type='password']";
 
 #[test]
@@ -43,6 +46,69 @@ fn a_browser_manages_volumes_and_follows_failures() -> Result<()> {
     lose_the_metads(&cluster, &api, &browser)?;
     drop(browser);
     cluster.destroy()
+}
+
+#[test]
+#[ignore = "needs Chromium; run `cargo xtask monitoring`"]
+fn a_browser_backs_up_and_restores_a_volume() -> Result<()> {
+    prerequisites::require(&["chromium", "chromedriver"])?;
+    let cluster = Host::exclusive()?.cluster(3).start()?;
+    cluster.ctl("dev up --backup")?;
+    cluster.ctl(&format!("repository add nas {}", cluster.path("nas").display()))?;
+    cluster.create_volume("web", "16MiB")?;
+    let (api, browser) = (Https::new(&cluster)?, Browser::start(&cluster)?);
+    browser.set_screen(1440, 900, "light")?;
+    browser.open(&format!("{}/#token={}", api.url, api.token.as_deref().context("no token")?))?;
+    browser.wait_for("//nav")?;
+    visit(&browser, "volumes/web")?;
+    browser.click("//main//header//button[.='Back up']")?;
+    browser.click("//dialog//button[.='Back up']")?;
+    browser.wait_for("//div[dt='Last backup']//span[.='Current']")?;
+
+    cluster.ctl("backup drill web")?;
+    cluster.ctl("backup policy create vms --volumes web --preset vm-30d --freeze missing")?;
+    cluster.refused("backup policy run vms", "E2830")?;
+    visit(&browser, "backups")?;
+    browser.wait_for("//section[header/h2='Latest backups']//td[contains(., 'the hook missing')]")?;
+    browser.wait_for("//section[header/h2='Restore drills']//span[.='Passed']")?;
+    browser.click("//button[.='Restore']")?;
+    submit(&browser, "name", "copy", "Restoring web as copy")?;
+    eventually(60, || {
+        let volume = api.get("/api/v1/volumes/copy")?.expect(200)?.json()?;
+        ensure!(volume["hold"].is_null(), "{volume}");
+        Ok(())
+    })?;
+    follow_tiers_and_a_task(&cluster, &browser)?;
+    let errors = browser.console_errors()?;
+    ensure!(errors.is_empty(), "the console shows {errors:#?}");
+    drop(browser);
+    cluster.destroy()
+}
+
+fn follow_tiers_and_a_task(cluster: &Cluster, browser: &Browser) -> Result<()> {
+    cluster.ctl("tier set hot --pool default --max-size 1GiB --cost-per-gb 0.10")?;
+    cluster.ctl("tier set cold --repository nas --cost-per-gb 0.01")?;
+    cluster.ctl("tier move copy cold")?;
+    let mut guest = Client::connect(&cluster.uri("n1", "web").parse()?, Settings::default())?;
+    guest.write(0, &crate::random_bytes(16 << 20))?;
+    guest.disconnect();
+    cluster.ctl("backup create web --bwlimit 20KB/s --no-wait")?;
+    // A real standby would need a second cluster.
+    let standby =
+        Standby { repository: "nas".into(), added_ms: 1, max_lag_ms: 2_700_000, ..Standby::default() };
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let client =
+            client::Cluster::connect_to(&[&cluster.dir().join("m1/admin.sock").to_string_lossy()]).await?;
+        anyhow::Ok(Commit::new().put("remote", &standby).send(client.control()).await?)
+    })?;
+    browser.wait_for("//section[header/h2='Standbys']//span[@class='short']")?;
+    browser.wait_for("//section[header/h2='Tiers']//tr[.//strong='Cold'][td[2]='1']")?;
+    tour(browser, "backups", &["volumes/web", "volumes/copy"])?;
+    browser.wait_for("//*[@role='alert'][contains(., 'Guests cannot open this volume')]")?;
+    tour(browser, "backups", &["backups"])?;
+    browser.click("//tr[.//strong='Backup']//button[.='Cancel']")?;
+    browser.click("//dialog//button[.='Cancel job']")?;
+    browser.wait_for("//*[@id='toasts'][contains(., 'Cancelling job')]")
 }
 
 fn screenshot(browser: &Browser, name: &str) -> Result<()> {

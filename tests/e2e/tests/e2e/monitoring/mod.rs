@@ -1,6 +1,7 @@
 //! Metrics, alerts, the dashboard, the HTTP API and `blockctl doctor`.
 
 mod api;
+mod backups;
 mod browser;
 mod doctor;
 pub mod http;
