@@ -261,6 +261,7 @@ impl MetaState {
             | Op::Access(_)
             | Op::AuditAppend(_)
             | Op::Catalog(_)
+            | Op::Records(_)
             | Op::Provision { .. } => {
                 return None;
             }
