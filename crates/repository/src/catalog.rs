@@ -70,6 +70,11 @@ impl Repository {
         Ok(listing)
     }
 
+    /// The IDs of all backups, sorted. It reads no manifest, so it is a cheap way to notice new backups.
+    pub async fn backup_ids(&self) -> Result<Vec<String>> {
+        self.ids(COMMITS, "").await
+    }
+
     /// The newest backup of a volume or blob whose manifest is readable.
     pub async fn latest(&self, volume: &str) -> Result<Option<Manifest>> {
         Ok(self.list(Some(volume)).await?.backups.pop())

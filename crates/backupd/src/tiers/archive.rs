@@ -1,0 +1,255 @@
+//! Moves a volume or a snapshot to the cold tier.
+
+use super::cold_copy::{self, ColdCopy, ColdPins, ColdSnapshot};
+use super::held;
+use crate::repositories::{self, Repo};
+use crate::transfer::{self, BackupOptions, with_progress};
+use crate::volumes::{self, HeldVolume};
+use crate::{Daemon, Error, Job, Outcome, Result};
+use api::v1;
+use backup::tiers::{Action, COLD_HOLD, ColdState, ColdVolume, Rule, Tier};
+use backup::{RepositoryConfig, Stored, VolumeStatus, labels, volume_record_name};
+use client::control::ControlError;
+use client::records::{self, Commit};
+use client::tiers::{self, Inventory};
+use proto::exit;
+use proto::text::format_size;
+use repository::Depth;
+use serde_json::json;
+
+/// Returns a volume, which must exist, and the record of its cold copy.
+pub async fn load(daemon: &Daemon, name: &str) -> Result<(v1::VolumeSummary, Option<Stored<ColdVolume>>)> {
+    let missing =
+        || Error::new(1007, exit::NOT_FOUND, format!("No such volume: {name}")).fix("blockctl volume list");
+    let volume = volumes::find(daemon, name).await?.ok_or_else(missing)?;
+    let record = records::get(&daemon.control, &volume.id.to_string()).await?;
+    Ok((volume, record))
+}
+
+/// Returns the commit that stores `record` with this state.
+pub fn with_state(volume_id: u64, record: &ColdVolume, state: ColdState) -> Commit {
+    Commit::new().put(&volume_id.to_string(), &ColdVolume { state, ..record.clone() })
+}
+
+fn refusal(name: &str, cause: impl AsRef<str>) -> Error {
+    Error::new(2855, exit::STATE, format!("volume {name} cannot go cold")).cause(cause)
+}
+
+async fn check_unneeded(daemon: &Daemon, name: &str) -> Result<()> {
+    let Some(detail) = tiers::check_unneeded(&daemon.control, name).await? else { return Ok(()) };
+    let fix =
+        "detach the volume, flatten or delete its clones, and wait until none of its snapshots is protected";
+    Err(refusal(name, Error::from(ControlError::Refused(detail)).to_string()).fix(fix))
+}
+
+/// Returns whether a rule still asks for `object` to go cold. The task may have been queued for hours.
+async fn is_still_due(daemon: &Daemon, rule: &str, object: &str) -> Result<bool> {
+    let is_enabled =
+        records::get::<Rule>(&daemon.control, rule).await?.is_some_and(|rule| rule.value.enabled);
+    let steps = tiers::plan(&daemon.control, Some(rule), daemon.now_ms()).await?;
+    let is_due = |step: &tiers::Step| step.action == Action::Move(Tier::Cold) && step.obstacle.is_none();
+    Ok(is_enabled && steps.iter().any(|step| step.object() == object && is_due(step)))
+}
+
+fn skipped(rule: &str, object: &str) -> Outcome {
+    Outcome::new(format!("Rule {rule} no longer selects {object}"), json!({}))
+}
+
+/// Returns the repository of the cold tier, if that has room for `bytes`.
+async fn admit(daemon: &Daemon, bytes: u64) -> Result<String> {
+    let config = Inventory::fetch(&daemon.control).await?.admit(Tier::Cold, bytes);
+    Ok(config
+        .map_err(|cause| Error::new(2854, exit::PRECONDITION, cause).fix("blockctl tier list"))?
+        .location)
+}
+
+/// Checks that a volume may go cold, and returns its new record.
+async fn begin(daemon: &Daemon, volume: &v1::VolumeSummary, old: Option<&ColdVolume>) -> Result<ColdVolume> {
+    let name = &volume.name;
+    if let Some(hold) = &volume.hold {
+        return Err(
+            refusal(name, format!("it is {}", hold.reason)).fix(format!("blockctl volume show {name}"))
+        );
+    }
+    check_unneeded(daemon, name).await?;
+    let bytes = volume.used.unwrap_or(0);
+    let repository = admit(daemon, bytes).await?;
+    if let Some(old) = old.filter(|old| old.state == ColdState::Recalled) {
+        let repo = repositories::open(daemon, &old.repository).await?;
+        ColdPins::fetch(&repo).await?.release(&repo, cold_copy::id_of(old)).await?;
+    }
+    let (branch, state, since_ms) = (volume.branch, ColdState::Archiving, daemon.now_ms());
+    let record = ColdVolume { volume: name.clone(), branch, repository, state, bytes, since_ms };
+    let pins = ColdPins::fetch(&repositories::open(daemon, &record.repository).await?).await?;
+    if old.is_some_and(|old| old.state == ColdState::Conflict) || pins.find(&record, branch).is_some() {
+        return Err(refusal(name, "it has a cold copy from before a loss of metadata")
+            .fix(format!("blockctl tier recall {name}")));
+    }
+    Ok(record)
+}
+
+pub async fn volume(job: &Job, name: &str, rule: Option<&str>) -> Result<Outcome> {
+    let daemon = &*job.daemon;
+    let (volume, stored) = load(daemon, name).await?;
+    let version = stored.as_ref().map_or(0, |stored| stored.version);
+    let record = match stored.map(|stored| stored.value) {
+        Some(record) if record.state == ColdState::Cold => {
+            return Ok(Outcome::new(format!("Volume {name} is already cold"), json!({"volume": name})));
+        }
+        Some(record) if record.state == ColdState::Archiving || record.state.is_cold() => record,
+        old => match rule {
+            Some(rule) if !is_still_due(daemon, rule, name).await? => return Ok(skipped(rule, name)),
+            _ => begin(daemon, &volume, old.as_ref()).await?,
+        },
+    };
+    let commit =
+        with_state(volume.id, &record, record.state).expect::<ColdVolume>(&volume.id.to_string(), version);
+    let reason = format!("being moved to the cold tier; to stop that, run: blockctl job cancel {}", job.id());
+    let held = volumes::hold(job, commit, (volume.id, name), COLD_HOLD, &reason).await?;
+    let repo = repositories::open(daemon, &record.repository).await?;
+    let copy = match ColdPins::fetch(&repo).await?.find(&record, volume.branch) {
+        Some(copy) => copy,
+        None if record.state == ColdState::Archiving => make_copy(job, &repo, &held, record).await?,
+        None => return Err(super::recall::missing_copy(name, &repo)),
+    };
+    let mut commit = with_state(volume.id, &copy.record, ColdState::Freeing);
+    // A cold volume is not backed up, so the results of its backups must not raise an alert.
+    for repository in records::list::<RepositoryConfig>(&daemon.control).await? {
+        commit = commit.delete::<VolumeStatus>(&volume_record_name(&repository.name, name));
+    }
+    let held =
+        volumes::hold(job, commit, (volume.id, name), COLD_HOLD, &cold_copy::hold_reason(name)).await?;
+    free(job, &held, &copy).await?;
+    repo.refresh_catalog(daemon, Some(name)).await?;
+    let by_rule = rule.map(|rule| format!(" by rule {rule}")).unwrap_or_default();
+    let (size, snapshots) = (format_size(copy.record.bytes), copy.snapshots.len());
+    let message = format!("Moved volume {name} to the cold tier{by_rule} ({size}, snapshots: {snapshots})");
+    let result =
+        json!({"volume": name, "bytes": copy.record.bytes, "snapshots": snapshots, "backup": copy.contents});
+    let commit = with_state(volume.id, &copy.record, ColdState::Cold).event("LifecycleArchived", &message);
+    Ok(Outcome::new(message, result).with(commit))
+}
+
+/// Returns whether this snapshot only served to back up the contents of a volume that was going cold.
+fn is_temporary(snapshot: &v1::Snapshot) -> bool {
+    volumes::label(snapshot, labels::HELD) == Some(COLD_HOLD)
+}
+
+/// Backs a snapshot up from all its data, so that the backup depends on no label and on no map of changes.
+async fn back_up_fully(job: &Job, repo: &Repo, snapshot: &v1::Snapshot) -> Result<String> {
+    let made: Option<String> = job.recall("full_backup");
+    let full =
+        made.is_none() || made.as_deref() != volumes::label(snapshot, &labels::equals_backup(&repo.name));
+    let id = transfer::back_up(job, repo, snapshot, &BackupOptions { full, ..Default::default() }).await?.id;
+    job.remember("full_backup", &id).await.map(|()| id)
+}
+
+/// Reads the backups of snapshots. After a failure, the next attempt backs up the affected snapshots again.
+async fn verify(job: &Job, repo: &Repo, backups: &[(v1::Snapshot, String)]) -> Result<()> {
+    job.step("verifying the cold copy");
+    let (ids, control) = (Vec::from_iter(backups.iter().map(|(_, id)| id.clone())), repo.control(None));
+    let report = with_progress(job, &control, repo.verify(Some(&ids), Depth::Data, &control)).await?;
+    let failed = Vec::from_iter(backups.iter().filter(|(_, id)| !report.intact.contains(id)));
+    for (snapshot, _) in &failed {
+        volumes::label_snapshot(&job.daemon, snapshot, &[], &[&labels::equals_backup(&repo.name)]).await?;
+    }
+    let Some((_, id)) = failed.first() else { return Ok(()) };
+    Err(Error::new(2825, exit::FAILURE, format!("backup {id} is damaged, so no local data was freed"))
+        .fix("check the storage of the repository")
+        .temporary())
+}
+
+/// Backs up, pins, verifies and seals the snapshots and the contents of a held volume.
+async fn make_copy(job: &Job, repo: &Repo, volume: &HeldVolume, record: ColdVolume) -> Result<ColdCopy> {
+    let (daemon, name) = (&*job.daemon, &volume.name);
+    let head =
+        held::ensure_snapshot(job, volume, &format!("cold-{}", job.tag()), &[(labels::HELD, COLD_HOLD)])
+            .await?;
+    let (mut backups, mut snapshots) = (Vec::new(), Vec::new());
+    for snapshot in
+        volumes::snapshots(daemon, name).await?.into_iter().filter(|snapshot| !is_temporary(snapshot))
+    {
+        let backup = transfer::back_up(job, repo, &snapshot, &BackupOptions::default()).await?.id;
+        // A retention may have deleted an existing backup just now.
+        cold_copy::pin(repo, &record, &backup).await.map_err(Error::temporary)?;
+        snapshots.push(ColdSnapshot {
+            name: volumes::names(&snapshot).1.into(),
+            id: snapshot.id.clone(),
+            labels: snapshot.labels.iter().map(|label| (label.key.clone(), label.value.clone())).collect(),
+            backup: backup.clone(),
+        });
+        backups.push((snapshot, backup));
+    }
+    let contents = back_up_fully(job, repo, &head).await?;
+    cold_copy::pin(repo, &record, &contents).await.map_err(Error::temporary)?;
+    backups.push((head.clone(), contents.clone()));
+    verify(job, repo, &backups).await?;
+    if head.branch != record.branch || !held::equals(daemon, volume, &head).await? {
+        return Err(refusal(name, "it was rolled back or resized meanwhile").fix("run the command again"));
+    }
+    check_unneeded(daemon, name).await?;
+    // metad's figure is an estimate, which may not include the latest writes.
+    let bytes = record.bytes.max(repo.manifest(&contents).await?.data_bytes);
+    job.commit(Commit::new()).await?;
+    let copy = ColdCopy { record: ColdVolume { bytes, ..record }, snapshots, contents };
+    cold_copy::seal(repo, &copy).await.map(|()| copy)
+}
+
+/// Frees the local data that a sealed copy contains. A snapshot that has just got a clone or a protection remains.
+async fn free(job: &Job, volume: &HeldVolume, copy: &ColdCopy) -> Result<()> {
+    let daemon = &*job.daemon;
+    job.step("freeing the local data");
+    if volumes::show(daemon, &volume.name).await?.branch != copy.record.branch {
+        let fix = format!("blockctl tier recall {}", volume.name);
+        return Err(refusal(&volume.name, "it was rolled back after its cold copy was made").fix(fix));
+    }
+    for snapshot in volumes::snapshots(daemon, &volume.name).await? {
+        if is_temporary(&snapshot) || copy.snapshots.iter().any(|cold| cold.id == snapshot.id) {
+            // A recall creates snapshots with the same IDs, so a daemon that has lost the task must stop.
+            job.commit(Commit::new()).await?;
+            volumes::try_delete_snapshot(daemon, &snapshot).await?;
+        }
+    }
+    held::discard(job, volume).await
+}
+
+/// Releases a volume whose cold copy was not completed. The daemons remove its pins later.
+pub async fn clean_up(job: &Job, name: &str) -> Result<Commit> {
+    let daemon = &*job.daemon;
+    let (volume, record) = match load(daemon, name).await {
+        Err(error) if error.is_not_found() => return Ok(Commit::new()),
+        found => found?,
+    };
+    let Some(record) = record.filter(|record| record.value.state == ColdState::Archiving) else {
+        return Ok(Commit::new());
+    };
+    for snapshot in volumes::snapshots(daemon, name).await?.iter().filter(|snapshot| is_temporary(snapshot)) {
+        volumes::try_delete_snapshot(daemon, snapshot).await?;
+    }
+    // If the copy was sealed after all, the volume is put on hold again once the repository can be read.
+    Ok(Commit::new()
+        .expect::<ColdVolume>(&record.name, record.version)
+        .delete::<ColdVolume>(&record.name)
+        .release(volume.id))
+}
+
+pub async fn snapshot(job: &Job, volume: &str, name: &str, rule: &str) -> Result<Outcome> {
+    let (daemon, object) = (&*job.daemon, format!("{volume}@{name}"));
+    if !is_still_due(daemon, rule, &object).await? {
+        return Ok(skipped(rule, &object));
+    }
+    let repo = repositories::open(daemon, &admit(daemon, 0).await?).await?;
+    let snapshot = volumes::snapshot(daemon, volume, name).await?;
+    // An existing backup may belong to a policy, which would expire it.
+    let id = back_up_fully(job, &repo, &snapshot).await?;
+    verify(job, &repo, &[(snapshot.clone(), id.clone())]).await?;
+    repo.refresh_catalog(daemon, Some(volume)).await?;
+    let is_deleted = is_still_due(daemon, rule, &object).await?
+        && volumes::snapshot(daemon, volume, name).await?.id == snapshot.id
+        && volumes::try_delete_snapshot(daemon, &snapshot).await?;
+    if !is_deleted {
+        return Ok(skipped(rule, &object));
+    }
+    let message = format!("Moved snapshot {object} to {} as backup {id} by rule {rule}", repo.name);
+    Ok(Outcome::new(&message, json!({"backup": id})).with(Commit::new().event("LifecycleArchived", &message)))
+}

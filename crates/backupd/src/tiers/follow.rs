@@ -1,0 +1,221 @@
+//! Chooses the backup that each standby should hold, and starts the updates that are due.
+//!
+//! Every daemon lists the IDs in the repository at the source's interval. A manifest never changes, so it reads each
+//! only once.
+
+use super::{TICK, is_busy, log_failure, pending};
+use crate::repositories::{self, Repo};
+use crate::service::millis;
+use crate::transfer::GROUP_MEMBERS;
+use crate::{Daemon, Result, volumes};
+use backup::tiers::{Standby, StandbySource, TierWork};
+use backup::{Records, RepositoryConfig, Stored, Work};
+
+use client::records::{self, Commit};
+use repository::{Kind, Manifest};
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::time::Instant;
+
+/// After a failed update, the next one waits for this many intervals.
+const RETRY_INTERVALS: u64 = 5;
+
+/// The backups of some standbys, by volume and from old to new.
+pub type Backups = BTreeMap<String, Vec<Manifest>>;
+
+/// Returns the volumes that were backed up together with this backup's.
+pub fn members(manifest: &Manifest) -> impl Iterator<Item = &str> {
+    manifest.properties.get(GROUP_MEMBERS).into_iter().flat_map(|members| members.split(','))
+}
+
+/// Returns the backup that a standby should hold: its newest one, except that a backup of a group counts only once the
+/// other standbys of that group have theirs. A standby never goes back behind `current`.
+pub fn target<'a>(backups: &'a Backups, volume: &str, current: Option<&str>) -> Option<&'a Manifest> {
+    let is_complete = |manifest: &Manifest| {
+        let is_sibling =
+            |other: &Manifest| (&other.cluster, &other.group) == (&manifest.cluster, &manifest.group);
+        members(manifest).filter_map(|member| backups.get(member)).all(|others| others.iter().any(is_sibling))
+    };
+    backups.get(volume)?.iter().rfind(|manifest| Some(&*manifest.id) == current || is_complete(manifest))
+}
+
+/// Sorts targets into the sets that must be reached together.
+pub fn by_group<'a>(targets: impl IntoIterator<Item = &'a Manifest>) -> Vec<Vec<&'a Manifest>> {
+    let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for manifest in targets {
+        let group = manifest.group.as_ref().filter(|_| members(manifest).next().is_some());
+        groups.entry((&manifest.cluster, group.unwrap_or(&manifest.id))).or_default().push(manifest);
+    }
+    groups.into_values().collect()
+}
+
+/// Returns the ID of the backup that a standby holds.
+pub fn current(standby: &Standby) -> Option<&str> {
+    standby.point.as_ref().map(|point| point.backup.as_str())
+}
+
+/// What this daemon knows about one repository.
+#[derive(Default)]
+struct Watcher {
+    checked: Option<Instant>,
+    /// The open repository, and the version of its settings.
+    repo: Option<(Repo, u64)>,
+    /// All readable manifests, by ID.
+    manifests: BTreeMap<String, Manifest>,
+}
+
+pub async fn schedule(daemon: &Daemon) {
+    let mut watchers = BTreeMap::<String, Watcher>::new();
+    loop {
+        tokio::time::sleep(TICK).await;
+        let records = daemon.records();
+        let (mut sources, standbys) = (records.all::<StandbySource>(), records.all::<Standby>());
+        sources.retain(|source| {
+            !source.value.patterns.is_empty()
+                || standbys.iter().any(|standby| standby.value.repository == source.name)
+        });
+        watchers.retain(|name, _| sources.iter().any(|source| source.name == *name));
+        for source in sources {
+            let watcher = watchers.entry(source.name.clone()).or_default();
+            if watcher.checked.is_none_or(|checked| millis(checked.elapsed()) >= source.value.interval_ms) {
+                watcher.checked = Some(Instant::now());
+                log_failure(
+                    watcher.check(daemon, &records, &source).await,
+                    "look for new backups of standbys",
+                );
+            }
+        }
+    }
+}
+
+impl Watcher {
+    async fn check(
+        &mut self,
+        daemon: &Daemon,
+        records: &Records,
+        source: &Stored<StandbySource>,
+    ) -> Result<()> {
+        // After a failure the repository is opened again, because its credentials may have changed.
+        let version = records.version::<RepositoryConfig>(&source.name);
+        let repo = match self.repo.take().filter(|(_, opened)| *opened == version) {
+            Some((repo, _)) => repo,
+            None => repositories::open(daemon, &source.name).await?,
+        };
+        let ids = repo.backup_ids().await?;
+        self.manifests.retain(|id, _| ids.binary_search(id).is_ok());
+        for id in ids {
+            if let Entry::Vacant(entry) = self.manifests.entry(id) {
+                match repo.manifest(entry.key()).await {
+                    Err(repository::Error::NoSuchBackup { .. } | repository::Error::DamagedBackup { .. }) => {
+                    }
+                    result => {
+                        entry.insert(result?);
+                    }
+                }
+            }
+        }
+        let cluster = repo.cluster.clone();
+        self.repo = Some((repo, version));
+        self.start_updates(daemon, source, &cluster).await
+    }
+
+    async fn start_updates(
+        &self,
+        daemon: &Daemon,
+        source: &Stored<StandbySource>,
+        cluster: &str,
+    ) -> Result<()> {
+        let (records, now) = (daemon.records(), daemon.now_ms());
+        let mut backups = Backups::new();
+        for manifest in self.manifests.values().filter(|manifest| manifest.kind == Kind::Volume) {
+            backups.entry(manifest.volume.clone()).or_default().push(manifest.clone());
+        }
+        backups.values_mut().for_each(|backups| backups.sort_by_key(Manifest::order));
+        let mut standbys: BTreeMap<_, _> =
+            records.all::<Standby>().into_iter().map(|found| (found.name, found.value)).collect();
+        let is_foreign = |backups: &[Manifest]| backups.last().is_some_and(|last| last.cluster != cluster);
+        let mut new = Vec::from_iter(backups.keys().cloned());
+        new.retain(|name| {
+            !standbys.contains_key(name) && source.value.selects(name) && is_foreign(&backups[name])
+        });
+        if !new.is_empty() {
+            // A pattern never takes a volume that this cluster has.
+            let local = volumes::list(daemon).await?;
+            new.retain(|name| local.iter().all(|volume| volume.name != *name));
+        }
+        let (repository, max_lag_ms) = (source.name.clone(), source.value.max_lag_ms);
+        let fresh = Standby { repository, added_ms: now, max_lag_ms, ..Standby::default() };
+        standbys.extend(new.into_iter().map(|name| (name, fresh.clone())));
+        standbys.retain(|_, standby| standby.repository == source.name);
+        backups.retain(|name, _| standbys.contains_key(name));
+
+        let (pending, retry_ms) =
+            (pending(&records), RETRY_INTERVALS.saturating_mul(source.value.interval_ms));
+        let must_wait = |target: &&Manifest| {
+            let standby = &standbys[&target.volume];
+            let has_just_failed = standby
+                .failure
+                .as_ref()
+                .is_some_and(|failure| now.saturating_sub(failure.time_ms) < retry_ms);
+            standby.promoting || has_just_failed || is_busy(&pending, &target.volume)
+        };
+        let is_behind = |target: &&Manifest| {
+            let standby = &standbys[&target.volume];
+            current(standby) != Some(&target.id) || standby.update.is_some() || standby.failure.is_some()
+        };
+        let targets = standbys.iter().filter_map(|(name, standby)| target(&backups, name, current(standby)));
+        for group in by_group(targets)
+            .iter()
+            .filter(|group| group.iter().any(is_behind) && !group.iter().any(must_wait))
+        {
+            let volumes = Vec::from_iter(group.iter().map(|target| target.volume.clone()));
+            // Rewriting the records makes the same commit of another daemon fail.
+            let mut commit = Commit::new().expect::<StandbySource>(&source.name, source.version);
+            for name in &volumes {
+                commit = commit
+                    .expect::<Standby>(name, records.version::<Standby>(name))
+                    .put(name, &standbys[name]);
+            }
+            let work = Work::Tier(TierWork::Sync { repository: source.name.clone(), volumes });
+            let submitted = records::submit_with(&daemon.control, commit, vec![work]).await;
+            log_failure(submitted.map(drop).map_err(Into::into), "start the update of a standby");
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each backup is given as its volume and its group, which consists of the volumes `a` and `b`.
+    fn backups(all: &[(&str, &str)]) -> Backups {
+        let mut backups = Backups::new();
+        for (volume, group) in all {
+            backups.entry((*volume).into()).or_default().push(Manifest {
+                id: format!("{volume}{group}"),
+                volume: (*volume).into(),
+                group: Some((*group).into()),
+                properties: [(GROUP_MEMBERS.into(), "a,b".into())].into(),
+                ..Manifest::default()
+            });
+        }
+        backups
+    }
+
+    #[test]
+    fn a_backup_of_a_group_waits_for_the_other_standbys() {
+        let id = |backups: &Backups, volume, current| {
+            target(backups, volume, current).map(|target| target.id.clone())
+        };
+        let mut all = backups(&[("a", "1"), ("b", "1"), ("a", "2"), ("a", "3")]);
+        assert_eq!([id(&all, "a", None), id(&all, "b", None)], [Some("a1".into()), Some("b1".into())]);
+        assert_eq!(id(&all, "a", Some("a2")).as_deref(), Some("a2"));
+        assert_eq!(by_group(all.values().flatten()).iter().map(Vec::len).collect::<Vec<_>>(), [2, 1, 1]);
+        all.insert("b".into(), Vec::new());
+        assert_eq!(id(&all, "a", None), None);
+        // A member without a standby holds nobody back.
+        all.remove("b");
+        assert_eq!(id(&all, "a", None).as_deref(), Some("a3"));
+    }
+}

@@ -1,0 +1,95 @@
+//! Standbys, tiers and lifecycle rules.
+//!
+//! The records that this code reads may be outdated, because the metadata can be restored from an old backup while
+//! the volumes and the repository have moved on. No record alone therefore justifies overwriting or freeing data.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `follow` | choosing the backup that each standby should hold, and starting its updates |
+//! | `standby` | updating, promoting and removing standbys |
+//! | `cold_copy` | the pins that describe a cold volume |
+//! | `archive`, `recall` | moving a volume to the cold tier, and back |
+//! | `lifecycle` | applying the rules |
+//! | `reconcile` | making the records, the holds and the pins agree |
+//! | `held` | reading, writing and snapshotting a held volume |
+
+mod archive;
+mod cold_copy;
+mod follow;
+mod held;
+mod lifecycle;
+mod recall;
+mod reconcile;
+mod standby;
+
+use crate::{Daemon, Job, Outcome, Result};
+use backup::tiers::TierWork;
+use backup::{Failure, Records, Task, Work};
+use client::records::Commit;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How often the schedulers look at the daemon's copy of the records.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Runs a task. It may be stopped at any `await`, and run again.
+pub(crate) async fn run(job: &Job, work: &TierWork) -> Result<Outcome> {
+    match work {
+        TierWork::Sync { repository, volumes } => Box::pin(standby::sync(job, repository, volumes)).await,
+        TierWork::Promote { repository, volumes, offline: false, latest } => {
+            Box::pin(standby::promote(job, repository, volumes, *latest)).await
+        }
+        TierWork::Promote { volumes, offline: true, .. } => {
+            Box::pin(standby::promote_offline(job, volumes)).await
+        }
+        TierWork::RemoveStandbys { volumes } => Box::pin(standby::remove(job, volumes)).await,
+        TierWork::Archive { volume, rule } => Box::pin(archive::volume(job, volume, rule.as_deref())).await,
+        TierWork::ArchiveSnapshot { volume, snapshot, rule } => {
+            Box::pin(archive::snapshot(job, volume, snapshot, rule)).await
+        }
+        TierWork::Recall { volume, tier, abandon: false } => Box::pin(recall::run(job, volume, *tier)).await,
+        TierWork::Recall { volume, abandon: true, .. } => Box::pin(recall::abandon(job, volume)).await,
+        TierWork::Lifecycle => Box::pin(lifecycle::run(job)).await,
+    }
+}
+
+/// Cleans up after a task that has failed for good, or with `None`, that was cancelled. The returned commit is sent
+/// with the task's end.
+pub(crate) async fn clean_up(job: &Job, work: &TierWork, failure: Option<&Failure>) -> Result<Commit> {
+    let (commit, event) = match work {
+        TierWork::Sync { volumes, .. } | TierWork::Promote { volumes, offline: false, .. } => {
+            (standby::clean_up(job, volumes, failure).await.map(|()| Commit::new())?, "StandbyFailed")
+        }
+        TierWork::Promote { .. } | TierWork::RemoveStandbys { .. } => (Commit::new(), "StandbyFailed"),
+        TierWork::Archive { volume, .. } => (archive::clean_up(job, volume).await?, "LifecycleFailed"),
+        _ => (Commit::new(), "LifecycleFailed"),
+    };
+    let Some(failure) = failure else { return Ok(commit) };
+    Ok(commit
+        .warning(event, &format!("Task {} ({} {}) failed: {failure}", job.id(), work.kind(), work.target())))
+}
+
+/// Starts the tasks that are due, for as long as the daemon runs.
+pub(crate) async fn schedule(daemon: &Arc<Daemon>) {
+    tokio::join!(follow::schedule(daemon), lifecycle::schedule(daemon), reconcile::schedule(daemon));
+}
+
+/// Returns the work of this module that is queued or running.
+fn pending(records: &Records) -> Vec<TierWork> {
+    let tasks = records.all::<Task>().into_iter().filter(|task| !task.value.state.has_ended());
+    tasks.filter_map(|task| if let Work::Tier(work) = task.value.work { Some(work) } else { None }).collect()
+}
+
+/// Returns whether any of `works` concerns this volume.
+fn is_busy(works: &[TierWork], volume: &str) -> bool {
+    works.iter().any(|work| work.volumes().iter().any(|name| name == volume))
+}
+
+/// Logs the failure of a scheduler. A conflict only means that another daemon was faster.
+fn log_failure(result: Result<()>, what: &str) {
+    if let Err(error) = result
+        && !error.is_conflict()
+    {
+        tracing::warn!(%error, "cannot {what}");
+    }
+}
