@@ -5,7 +5,7 @@ use super::volume::select::Selection;
 use super::volume::space::{self, SnapshotUsage};
 use crate::context::Context;
 use crate::error::{CliError, Result};
-use crate::output::{Output, ago, count, details, list, table, text_if};
+use crate::output::{Output, ago, count, details, list, now_ms, table, text_if, time_of_day};
 use crate::transfer;
 use crate::values::{self, SnapshotName};
 use api::v1;
@@ -152,19 +152,23 @@ impl Command {
     "snapshot create web@monday",
     "snapshot create db@backup db-log@backup --group --label app=shop --protect-until 30d",
     "snapshot create --selector app=shop --name monday --group",
+    "snapshot create --all",
 ))]
 pub struct Create {
     /// Snapshots to create.
     #[arg(
-        required_unless_present = "selection",
+        required_unless_present_any = ["selection", "all"],
         conflicts_with = "selection",
         value_name = "VOLUME@SNAPSHOT"
     )]
     names: Vec<SnapshotName>,
     #[command(flatten)]
     selection: Selection,
-    /// Name of the snapshots of the selected volumes.
-    #[arg(long, value_name = "SNAPSHOT", required_unless_present = "names", conflicts_with = "names")]
+    /// Snapshot every volume that is not on hold. If some fail, continue with the others and exit with 1.
+    #[arg(long, conflicts_with_all = ["names", "selection", "group"])]
+    all: bool,
+    /// Name of the snapshots of the selected volumes. With `--all`, it defaults to emergency- and the time.
+    #[arg(long, value_name = "SNAPSHOT", required_unless_present_any = ["names", "all"], conflicts_with = "names")]
     name: Option<String>,
     /// Take all snapshots atomically at the same point in time, instead of one after another.
     #[arg(long)]
@@ -177,8 +181,66 @@ pub struct Create {
     protect_until: u64,
 }
 
+/// Returns the current time in a form that can be part of a name, such as `20261226-140509`.
+pub fn time_suffix() -> String {
+    let (now, digits) =
+        (now_ms(), |text: &str| text.chars().filter(char::is_ascii_digit).collect::<String>());
+    format!("{}-{}", digits(&format_date(now)[..10]), digits(&time_of_day(now)))
+}
+
 impl Create {
+    fn request(&self, names: &[SnapshotName]) -> v1::CreateSnapshotsRequest {
+        v1::CreateSnapshotsRequest {
+            names: names.iter().map(SnapshotName::to_api).collect(),
+            labels: self.label.iter().cloned().map(|(key, value)| v1::Label { key, value }).collect(),
+            protect_until_ms: self.protect_until,
+            request_id: request_id(),
+            ids: Vec::new(),
+        }
+    }
+
+    async fn snapshot_all(self, context: &Context) -> Result<Output> {
+        let name = self.name.clone().unwrap_or_else(|| format!("emergency-{}", time_suffix()));
+        let mut volumes = self.selection.volumes(context).await?;
+        volumes.retain(|volume| volume.hold.is_none() && volume.retired_name.is_empty());
+        // A volume that is not healthy may delay the next one by several seconds.
+        volumes.sort_by_key(|volume| volume.unhealthy_chunks > 0);
+        let change = context.change("")?.with_timeout(SEAL_TIMEOUT);
+        let (mut created, mut failed, mut lines) = (Vec::new(), Vec::new(), String::new());
+        for volume in &volumes {
+            match change
+                .send(self.request(&[SnapshotName::new(&volume.name, &name)]), Rpc::create_snapshots)
+                .await
+            {
+                Ok(response) => {
+                    created.extend(
+                        response.unwrap_or_default().snapshots.iter().map(|snapshot| to_json(snapshot, None)),
+                    );
+                }
+                Err(CliError { code, message, .. }) => {
+                    lines += &format!("\n{} FAILED: {message} (E{code})", volume.name);
+                    failed
+                        .push(json!({"volume": volume.name, "code": format!("E{code}"), "message": message}));
+                }
+            }
+        }
+        let object = format!(
+            "snapshot {name} of {} of {}",
+            volumes.len() - failed.len(),
+            count(volumes.len(), "volume")
+        );
+        let (is_complete, json) = (failed.is_empty(), json!({"snapshots": created, "failed": failed}));
+        let output = match context.dry_run {
+            true => Output::dry_run(&format!("create {object}{lines}")),
+            false => Output::new("snapshot.create/1", json, format!("Created {object}{lines}")),
+        };
+        Ok(output.fail_unless(is_complete))
+    }
+
     async fn run(mut self, context: &Context) -> Result<Output> {
+        if self.all {
+            return self.snapshot_all(context).await;
+        }
         if let Some(name) = &self.name {
             let volumes = self.selection.names(context).await?;
             self.names = volumes.iter().map(|volume| SnapshotName::new(volume, name)).collect();
@@ -186,18 +248,10 @@ impl Create {
         let object = describe(&self.names) + &text_if(self.group, " as a group");
         let change = context.change(&format!("create {object}"))?.with_timeout(SEAL_TIMEOUT);
         let start = Instant::now();
-        let labels: Vec<_> = self.label.into_iter().map(|(key, value)| v1::Label { key, value }).collect();
         let mut created = Vec::new();
         // The snapshots in one request form a group.
         for names in self.names.chunks(if self.group { self.names.len() } else { 1 }) {
-            let request = v1::CreateSnapshotsRequest {
-                names: names.iter().map(SnapshotName::to_api).collect(),
-                labels: labels.clone(),
-                protect_until_ms: self.protect_until,
-                request_id: request_id(),
-                ids: Vec::new(),
-            };
-            let result = change.send(request, Rpc::create_snapshots).await;
+            let result = change.send(self.request(names), Rpc::create_snapshots).await;
             let failed = |error| change.failed_after(&self.names[..created.len()], error);
             let snapshots = result.map_err(failed)?.unwrap_or_default().snapshots;
             created.extend(snapshots.iter().map(|snapshot| to_json(snapshot, None)));

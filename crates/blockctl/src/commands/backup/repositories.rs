@@ -201,7 +201,7 @@ async fn remove(context: &Context, name: &str) -> Result<Output> {
     if !users.is_empty() {
         return Err(CliError::new(2836, exit::STATE, format!("repository {name} is in use"))
             .cause(format!("it is needed by {}", list(&users)))
-            .fix("delete its policies and standbys, recall its cold volumes, and wait for its jobs"));
+            .fix("delete its policies and standbys, recall its cold volumes, unset its tier, and wait for its jobs"));
     }
     let action = format!("forget repository {name} and its key, without which its backups cannot be read");
     let change = context.destructive_change(&action, name)?;

@@ -4,6 +4,7 @@ mod attach;
 mod create;
 mod grant;
 mod map;
+mod recover;
 mod resize;
 mod salvage;
 pub mod select;
@@ -50,6 +51,7 @@ pub enum Command {
     Purge(trash::Purge),
     Clone(create::CloneVolume),
     Rollback(create::Rollback),
+    Recover(recover::Recover),
     Flatten(resize::Flatten),
     Move(super::pool::Move),
     Map(map::Map),
@@ -88,6 +90,7 @@ impl Command {
             Command::Purge(args) => block_on(args.run(context)),
             Command::Clone(args) => block_on(args.run(context)),
             Command::Rollback(args) => block_on(args.run(context)),
+            Command::Recover(args) => block_on(args.run(context)),
             Command::Flatten(args) => block_on(args.run(context)),
             Command::Move(args) => block_on(args.run(context)),
             Command::Map(args) => args.run(context),

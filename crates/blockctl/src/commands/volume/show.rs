@@ -43,6 +43,7 @@ impl List {
         let names = NodeNames::fetch(&context.control()?).await?;
         let has_classes = volumes.iter().any(|volume| !volume.class.is_empty());
         let has_encrypted = volumes.iter().any(|volume| volume.encrypted);
+        let has_holds = volumes.iter().any(|volume| volume.hold.is_some());
         let (mut rows, mut json) = (Vec::new(), Vec::new());
         for volume in volumes {
             let node = (volume.attached_node != 0).then(|| names.get(volume.attached_node));
@@ -50,11 +51,12 @@ impl List {
                 "name": volume.name, "id": volume.id, "branch": volume.branch, "size_bytes": volume.size,
                 "copies": volume.copies, "state": volume.state, "unhealthy_chunks": volume.unhealthy_chunks,
                 "attached": node, "used_bytes": volume.used, "class": class_json(&volume.class),
-                "labels": volume.labels, "encrypted": volume.encrypted,
+                "labels": volume.labels, "encrypted": volume.encrypted, "hold": volume.hold.as_ref().map(hold_json),
             }));
             let (size, copies) = (format_size(volume.size), volume.copies.to_string());
             let used = volume.used.map(format_size).unwrap_or_default();
             let optional = [
+                has_holds.then(|| volume.hold.map(|hold| hold.kind).unwrap_or_default()),
                 has_encrypted.then(|| if volume.encrypted { "yes" } else { "no" }.into()),
                 has_classes.then_some(volume.class),
                 self.labels.then(|| labels_text(&volume.labels)),
@@ -63,11 +65,20 @@ impl List {
             rows.push(row.into_iter().chain(optional.into_iter().flatten()));
         }
         let mut header = vec!["NAME", "SIZE", "USED", "COPIES", "STATE", "ATTACHED"];
-        let optional = [(has_encrypted, "ENCRYPTED"), (has_classes, "CLASS"), (self.labels, "LABELS")];
+        let optional = [
+            (has_holds, "HOLD"),
+            (has_encrypted, "ENCRYPTED"),
+            (has_classes, "CLASS"),
+            (self.labels, "LABELS"),
+        ];
         header.extend(optional.into_iter().filter_map(|(is_shown, title)| is_shown.then_some(title)));
         let text = table(&header, rows);
         Ok(Output::new("volume.list/1", json!({"volumes": json}), text))
     }
+}
+
+fn hold_json(hold: &v1::Hold) -> Value {
+    json!({"kind": hold.kind, "reason": hold.reason})
 }
 
 fn class_json(class: &str) -> Option<&str> {
@@ -228,6 +239,7 @@ fn to_text(volume: &v1::Volume, names: &NodeNames) -> String {
     details(&[
         ("Volume", volume.name.clone()),
         ("State", format!("{}{}", volume.state, lasting(volume.unhealthy_since_ms))),
+        ("On hold", volume.hold.iter().map(|hold| format!("it is {}", hold.reason)).collect()),
         ("Unhealthy", text_if(unhealthy > 0, health)),
         ("Faults", volume.faults.iter().map(fault_text).collect::<Vec<_>>().join("\n")),
         (
@@ -322,7 +334,7 @@ fn to_json(volume: &v1::Volume, chunks: &[v1::Chunk], names: &NodeNames) -> Valu
         "copies_will_rise": volume.copies_will_rise, "pool": pool::placement_json(volume),
         "used_bytes": volume.used, "class": class_json(&volume.class), "labels": volume.labels,
         "encrypted": !volume.key.is_empty(), "key": Some(&volume.key).filter(|key| !key.is_empty()),
-        "inherits_plaintext": volume.inherits_plaintext,
+        "inherits_plaintext": volume.inherits_plaintext, "hold": volume.hold.as_ref().map(hold_json),
         "wait_when_degraded": volume.wait_when_degraded, "unhealthy_chunks": volume.unhealthy_chunks,
         "lowest_in_sync": volume.lowest_in_sync, "unhealthy_since_ms": volume.unhealthy_since_ms,
         "created_ms": volume.created_ms, "session": session, "migration": migration, "faults": faults,

@@ -39,6 +39,11 @@ pub struct Verify {
 }
 
 impl Verify {
+    /// Returns the verification of a volume without a repair, and without a limit on its time.
+    pub fn of(volume: &str) -> Verify {
+        Verify { volume: volume.into(), repair: false, timeout: Duration::MAX }
+    }
+
     pub async fn run(self, context: &Context) -> Result<Output> {
         let (start, control) = (Instant::now(), context.control()?);
         let mut result = self.verify(&control, self.repair && !context.dry_run, start).await?;

@@ -1,0 +1,326 @@
+//! `blockctl lifecycle`. See `docs/guides/lifecycle.md`.
+
+use super::invalid;
+use crate::commands::backup::access;
+use crate::commands::backup::tasks::{self, Waiting};
+use crate::context::Context;
+use crate::error::{CliError, Result, exit};
+use crate::output::{Output, ago, approximate_duration, list, now_ms, table};
+use crate::values;
+use api::v1;
+use backup::tiers::{Action, LIFECYCLE_EVENTS, Rule, Tier, TierWork};
+use backup::{Stored, TaskId, Work};
+use client::control::{Control, Rpc};
+use client::records::{self, Commit};
+use client::selector::Selector;
+use client::tiers::{self, Step};
+use proto::text::{format_size, parse_size};
+use serde_json::{Value, json};
+use std::time::Duration;
+
+#[derive(clap::Subcommand, Debug)]
+#[command(infer_subcommands = true)]
+pub enum Command {
+    /// Set, list and delete the rules.
+    #[command(subcommand, after_help = examples!("lifecycle rule list"))]
+    Rule(RuleCommand),
+    Run(Run),
+    /// Show the events about tiers and rules.
+    #[command(alias = "list-events", after_help = examples!("lifecycle events"))]
+    Events {
+        /// Show at most this many of the most recent events.
+        #[arg(long, value_name = "N", default_value_t = 100)]
+        limit: usize,
+    },
+}
+
+#[derive(clap::Subcommand, Debug)]
+#[command(infer_subcommands = true)]
+pub enum RuleCommand {
+    Set(Set),
+    /// List the rules.
+    #[command(visible_alias = "ls", after_help = examples!("lifecycle rule list"))]
+    List,
+    /// Apply a rule again.
+    #[command(after_help = examples!("lifecycle rule enable archive"))]
+    Enable {
+        /// Name of the rule.
+        name: String,
+    },
+    /// Stop applying a rule.
+    #[command(after_help = examples!("lifecycle rule disable archive"))]
+    Disable {
+        /// Name of the rule.
+        name: String,
+    },
+    /// Delete a rule. The volumes stay where they are.
+    #[command(visible_alias = "rm", after_help = examples!("lifecycle rule delete archive"))]
+    Delete {
+        /// Name of the rule.
+        name: String,
+    },
+}
+
+impl Command {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        match self {
+            Command::Rule(RuleCommand::Set(args)) => args.run(context).await,
+            Command::Rule(RuleCommand::List) => list_rules(&context.control()?).await,
+            Command::Rule(RuleCommand::Enable { name }) => change_rule(context, &name, Some(true)).await,
+            Command::Rule(RuleCommand::Disable { name }) => change_rule(context, &name, Some(false)).await,
+            Command::Rule(RuleCommand::Delete { name }) => change_rule(context, &name, None).await,
+            Command::Run(args) => args.run(context).await,
+            Command::Events { limit } => events(&context.control()?, limit).await,
+        }
+    }
+}
+
+/// Create or replace a rule that moves or deletes the volumes or snapshots which meet all its conditions.
+///
+/// The rules are applied every hour, starting one hour after the latest change. Until then, try them with
+/// `lifecycle run --dry-run`. If several rules select an object, the one that goes furthest wins.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!(
+    "lifecycle rule set cool --from hot --age 30d --accesses-per-day 1 --to warm",
+    "lifecycle rule set archive --pattern 'data/*' --age 90d --size 10GB --to cold",
+    "lifecycle rule set tmp --pattern 'tmp/*' --age 7d --delete",
+    "lifecycle rule set releases --snapshots --pattern '*@release-*' --age 365d --to cold",
+))]
+pub struct Set {
+    /// Name of the rule.
+    #[arg(value_parser = access::name)]
+    name: String,
+    /// Select snapshots instead of volumes. Those of snapshot policies and backups are never selected.
+    #[arg(long)]
+    snapshots: bool,
+    /// Pattern for the name of the volume, or for VOLUME@SNAPSHOT. * stands for any text and ? for any character.
+    #[arg(long)]
+    pattern: Option<String>,
+    /// Conditions on the labels, of the form KEY=VALUE, KEY!=VALUE, KEY or !KEY, with commas between them.
+    #[arg(short = 'l', long, value_name = "CONDITIONS", value_parser = parse_selector)]
+    selector: Option<String>,
+    /// Tier in which the volume is.
+    #[arg(long, value_name = "TIER")]
+    from: Option<Tier>,
+    /// Least time since the volume was last attached, or since the snapshot was taken.
+    #[arg(long, value_name = "DURATION", value_parser = parse_age)]
+    age: Option<Duration>,
+    /// Least space that one replica of the volume occupies, or least size of the snapshot.
+    #[arg(long, value_parser = parse_size)]
+    size: Option<u64>,
+    /// The volume was attached less often than this, on average over the last 30 days.
+    #[arg(long, value_name = "N")]
+    accesses_per_day: Option<f64>,
+    /// Tier to move to.
+    #[arg(long, value_name = "TIER", required_unless_present = "delete")]
+    to: Option<Tier>,
+    /// Move volumes to the trash, or delete snapshots. Snapshots have no trash.
+    #[arg(long, conflicts_with = "to")]
+    delete: bool,
+    /// Do not apply the rule until `lifecycle rule enable`.
+    #[arg(long)]
+    disabled: bool,
+}
+
+/// Checks the syntax of a selector.
+pub fn parse_selector(text: &str) -> std::result::Result<String, String> {
+    text.parse::<Selector>().map(|_| text.to_owned()).map_err(|error| error.to_string())
+}
+
+/// Parses an age. Unlike other durations it needs a unit, because `90` is more likely days than seconds.
+pub fn parse_age(text: &str) -> std::result::Result<Duration, String> {
+    if text.parse::<u64>().is_ok() {
+        Err("an age needs a unit, as in 90d".into())
+    } else {
+        values::duration(text)
+    }
+}
+
+impl Set {
+    async fn run(self, context: &Context) -> Result<Output> {
+        let rule = Rule {
+            enabled: !self.disabled,
+            snapshots: self.snapshots,
+            pattern: self.pattern,
+            selector: self.selector,
+            from: self.from,
+            min_age_ms: self.age.map(values::millis),
+            min_bytes: self.size,
+            max_accesses_per_day: self.accesses_per_day,
+            action: self.to.map_or(Action::Delete, Action::Move),
+            changed_ms: now_ms(),
+        };
+        let (name, description) = (&self.name, describe(&rule));
+        let refusal = |cause| {
+            invalid(format!("rule {name} is not valid"), "blockctl lifecycle rule set --help").cause(cause)
+        };
+        rule.validate().map_err(refusal)?;
+        let action = format!("set rule {name}: {description}");
+        let change = match rule.enabled && rule.action == Action::Delete {
+            true => context.destructive_change(&action, name)?,
+            false => context.change(&action)?,
+        };
+        let message = format!("Set rule {name}: {description}");
+        tasks::commit(&change, &Commit::new().put(name, &rule).event("LifecycleRuleSet", &message)).await?;
+        Ok(change.report(Output::message("lifecycle.rule.set/1", message)))
+    }
+}
+
+fn objects(rule: &Rule) -> &'static str {
+    if rule.snapshots { "snapshots" } else { "volumes" }
+}
+
+/// Describes a rule in one line.
+pub fn describe(rule: &Rule) -> String {
+    let disabled = if rule.enabled { "" } else { " (disabled)" };
+    format!("{} with {} -> {}{disabled}", objects(rule), list(&rule.conditions()), rule.action)
+}
+
+async fn fetch_rule(control: &Control, name: &str) -> Result<Stored<Rule>> {
+    let missing = || {
+        CliError::new(1007, exit::NOT_FOUND, format!("No such rule: {name}"))
+            .fix("blockctl lifecycle rule list")
+    };
+    records::get(control, name).await?.ok_or_else(missing)
+}
+
+/// Enables or disables a rule, or with `None`, deletes it.
+async fn change_rule(context: &Context, name: &str, enabled: Option<bool>) -> Result<Output> {
+    let (verb, past_tense) = match enabled {
+        Some(true) => ("enable", "Enabled"),
+        Some(false) => ("disable", "Disabled"),
+        None => ("delete", "Deleted"),
+    };
+    let (change, message) =
+        (context.change(&format!("{verb} rule {name}"))?, format!("{past_tense} rule {name}"));
+    let old = fetch_rule(change.control(), name).await?;
+    let commit = Commit::new().expect::<Rule>(name, old.version).event("LifecycleRuleSet", &message);
+    let commit = match enabled {
+        Some(enabled) => commit.put(name, &Rule { enabled, changed_ms: now_ms(), ..old.value }),
+        None => commit.delete::<Rule>(name),
+    };
+    tasks::commit(&change, &commit).await?;
+    Ok(change.report(Output::message(&format!("lifecycle.rule.{verb}/1"), message)))
+}
+
+async fn list_rules(control: &Control) -> Result<Output> {
+    let rules = records::list::<Rule>(control).await?;
+    let row = |Stored { name, value: rule, .. }: &Stored<Rule>| {
+        let enabled = if rule.enabled { "yes" } else { "no" };
+        [
+            name.clone(),
+            enabled.into(),
+            objects(rule).into(),
+            list(&rule.conditions()),
+            rule.action.to_string(),
+        ]
+    };
+    let to_json = |rule: &Stored<Rule>| {
+        let mut json = json!(rule.value);
+        json["name"] = rule.name.as_str().into();
+        json
+    };
+    let text = table(&["RULE", "ENABLED", "SELECTS", "CONDITIONS", "ACTION"], rules.iter().map(row));
+    Ok(Output::new(
+        "lifecycle.rule.list/1",
+        json!({"rules": Value::from_iter(rules.iter().map(to_json))}),
+        text,
+    ))
+}
+
+/// Apply the rules now, or with `--dry-run`, list what they select.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("lifecycle run", "lifecycle run --dry-run", "lifecycle run --dry-run --rule tmp --in 30d"))]
+pub struct Run {
+    /// With `--dry-run`: evaluate only this rule, even if it is disabled.
+    #[arg(long, value_name = "NAME")]
+    rule: Option<String>,
+    /// With `--dry-run`: evaluate the rules after this time has passed without any use.
+    #[arg(long = "in", value_name = "DURATION", value_parser = parse_age)]
+    later: Option<Duration>,
+    #[command(flatten)]
+    waiting: Waiting,
+}
+
+impl Run {
+    async fn run(self, context: &Context) -> Result<Output> {
+        let change = context.change("apply the rules")?;
+        let control = change.control();
+        if context.dry_run {
+            if let Some(name) = &self.rule {
+                fetch_rule(control, name).await?;
+            }
+            let time = now_ms() + self.later.map_or(0, values::millis);
+            return Ok(preview(&tiers::plan(control, self.rule.as_deref(), time).await?));
+        } else if self.rule.is_some() || self.later.is_some() {
+            return Err(CliError::usage("--rule and --in are only for a dry run", "add --dry-run"));
+        }
+        let run =
+            tasks::run(context, &change, "lifecycle.run/1", Work::Tier(TierWork::Lifecycle), self.waiting)
+                .await?;
+        if self.waiting.no_wait {
+            return Ok(run);
+        }
+        let texts = |key: &str| -> Vec<String> {
+            run.json.get(key).and_then(|all| serde_json::from_value(all.clone()).ok()).unwrap_or_default()
+        };
+        let (mut lines, mut failed) =
+            (texts("steps"), run.json.get("failed").and_then(Value::as_u64).unwrap_or(0));
+        for id in texts("jobs").iter().filter_map(|id| TaskId::parse(id)) {
+            let result = tasks::succeed(control, id).await;
+            failed += u64::from(result.is_err());
+            lines.push(result.map_or_else(
+                |error| format!("Job {id} failed: {}; {}", error.message, error.cause),
+                |task| task.message,
+            ));
+        }
+        let text = if lines.is_empty() { run.text } else { lines.join("\n") };
+        Ok(Output::new("lifecycle.run/1", json!({"steps": lines, "failed": failed}), text)
+            .fail_unless(failed == 0))
+    }
+}
+
+fn preview(steps: &[Step]) -> Output {
+    let row = |step: &Step| {
+        let (age, obstacle) =
+            (approximate_duration(step.age_ms / 1000), step.obstacle.clone().unwrap_or_default());
+        [step.object(), step.rule.clone(), step.action.to_string(), age, format_size(step.bytes), obstacle]
+    };
+    let to_json = |step: &Step| {
+        json!({
+            "object": step.object(), "rule": step.rule, "action": step.action.to_string(), "age_ms": step.age_ms,
+            "bytes": step.bytes, "obstacle": step.obstacle,
+        })
+    };
+    let taken = steps.iter().filter(|step| step.obstacle.is_none()).count();
+    let mut output = Output::dry_run(&format!("take {}", crate::output::count(taken, "step")));
+    if !steps.is_empty() {
+        output.text += "\n";
+        output.text +=
+            &table(&["OBJECT", "RULE", "ACTION", "AGE", "SIZE", "SKIPPED BECAUSE"], steps.iter().map(row));
+    }
+    output.json.insert("steps".into(), Value::from_iter(steps.iter().map(to_json)));
+    output
+}
+
+async fn events(control: &Control, limit: usize) -> Result<Output> {
+    let mut events =
+        control.call(v1::ListEventsRequest { after: 0, limit: u32::MAX }, Rpc::list_events).await?.events;
+    events.retain(|event| event.kind.starts_with(LIFECYCLE_EVENTS));
+    let events = &events[events.len().saturating_sub(limit)..];
+    let row = |event: &v1::Event| {
+        [event.number.to_string(), ago(event.time_ms), event.severity.clone(), event.text.clone()]
+    };
+    let to_json = |event: &v1::Event| {
+        json!({
+            "number": event.number, "time_ms": event.time_ms, "severity": event.severity, "kind": event.kind,
+            "text": event.text,
+        })
+    };
+    let text = table(&["NUMBER", "TIME", "SEVERITY", "EVENT"], events.iter().map(row));
+    Ok(Output::new(
+        "lifecycle.events/1",
+        json!({"events": Value::from_iter(events.iter().map(to_json))}),
+        text,
+    ))
+}
