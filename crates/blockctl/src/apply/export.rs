@@ -27,6 +27,7 @@ pub fn export(state: &State, now_ms: u64) -> File {
         classes: classes.map(definition).collect(),
         projects: state.projects.iter().map(definition).collect(),
         volumes: volumes.collect(),
+        ..super::sections::export(state)
     }
 }
 

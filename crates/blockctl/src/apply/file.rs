@@ -1,5 +1,6 @@
 //! The configuration file. `apply` reads these types and `config export` writes them.
 
+use super::sections::{Cache, Lifecycle, Storage};
 use crate::error::{CliError, exit};
 use proto::text::{parse_duration, parse_size};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -197,6 +198,12 @@ pub struct File {
     pub projects: BTreeMap<Text, Properties>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub volumes: BTreeMap<Text, Volume>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub storage: Option<Storage>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cache: Option<Cache>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lifecycle: Option<Lifecycle>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -7,6 +7,7 @@
 mod export;
 mod file;
 mod plan;
+mod sections;
 mod state;
 mod volumes;
 
@@ -27,7 +28,7 @@ use std::path::PathBuf;
 /// The number of earlier changes that metad remembers when it evaluates a request of a dry run.
 const DRY_RUN_MEMORY: usize = 256;
 
-/// Create and change pools, policies, classes, projects and volumes as a YAML file describes them.
+/// Create and change pools, policies, classes, projects, volumes, tiers and rules as a YAML file describes them.
 ///
 /// Objects that the file does not mention stay as they are, and nothing is ever deleted or shrunk. With `--dry-run`,
 /// the command shows the difference between the cluster and the file. Lowering a volume's redundancy, detaching a
@@ -89,7 +90,8 @@ impl Apply {
     async fn apply(&self, context: &Context, source: &str, file: &File) -> Result<Output> {
         let located = |problem: Problem| problem.in_file(source);
         let trial = Change::new(context.control()?, "", true);
-        let steps = plan::plan(file, &State::fetch(trial.control(), Some(file)).await?).map_err(located)?;
+        let state = State::fetch(trial.control(), Some(file)).await?;
+        let (steps, notes) = (plan::plan(file, &state).map_err(located)?, sections::notes(file, &state));
         let needing = |consent| steps.iter().filter(move |step| step.consent == consent);
         let quote = |consent| Vec::from_iter(needing(consent).map(|step| format!("\n  {step}"))).concat();
         if let Some(step) = needing(Consent::Move).next().filter(|_| !self.allow_moves) {
@@ -107,7 +109,7 @@ impl Apply {
             });
         }
         if context.dry_run {
-            return Ok(report(&steps, &outcomes, true));
+            return Ok(report(&steps, &outcomes, &notes, true));
         }
         if needing(Consent::Confirmation).next().is_some() {
             context.confirm(
@@ -122,7 +124,7 @@ impl Apply {
             let result = send(&change, &step.request).await;
             outcomes[index] = result.map_err(|error| located(step.locate(error.cause(progress))))?;
         }
-        Ok(report(&steps, &outcomes, false))
+        Ok(report(&steps, &outcomes, &notes, false))
     }
 }
 
@@ -160,6 +162,7 @@ async fn send(change: &Change, request: &Request) -> Result<Outcome> {
         Request::Class(request) => send!(request, set_class).and(None),
         Request::Project(request) => send!(request, set_project).and(None),
         Request::Set(request) => send!(request, set_volume).and(None),
+        Request::Records(request) => send!(request, commit_records).and(None),
         Request::Attach(request) => send!(request, attach_policy).and(None),
     };
     if let Some(volume) = placed {
@@ -168,7 +171,7 @@ async fn send(change: &Change, request: &Request) -> Result<Outcome> {
     Ok(Outcome::Accepted)
 }
 
-fn report(steps: &[Step], outcomes: &[Outcome], is_dry_run: bool) -> Output {
+fn report(steps: &[Step], outcomes: &[Outcome], notes: &[String], is_dry_run: bool) -> Output {
     let (mut lines, mut changes) = (String::new(), Vec::new());
     for (step, &outcome) in steps.iter().zip(outcomes) {
         let job = if let Outcome::Started(id) = outcome { Some(format!("j{id}")) } else { None };
@@ -196,6 +199,8 @@ fn report(steps: &[Step], outcomes: &[Outcome], is_dry_run: bool) -> Output {
         false => Output::new("apply/1", json!({}), format!("Made {summary}")),
     };
     output.text += &lines;
+    output.text.extend(notes.iter().map(|note| format!("\nNote: {note}")));
+    output.json.insert("notes".into(), Value::from(notes));
     output.json.insert("changes".into(), Value::from(changes));
     output
 }

@@ -21,6 +21,7 @@ pub enum Request {
     Move(v1::MoveVolumeRequest),
     Grow(v1::ResizeVolumeRequest),
     Attach(v1::AttachPolicyRequest),
+    Records(v1::CommitRecordsRequest),
 }
 
 /// The permission that a step needs from the user.
@@ -37,7 +38,7 @@ pub enum Consent {
 /// One change, which is one request.
 #[derive(Clone, Debug)]
 pub struct Step {
-    /// `pool`, `policy`, `class`, `project` or `volume`.
+    /// `pool`, `policy`, `class`, `project`, `volume`, `tier`, `cache` or `rule`.
     pub kind: &'static str,
     /// The object's name, and the line of its entry.
     pub name: Text,
@@ -106,6 +107,7 @@ pub fn plan(file: &File, state: &State) -> Result<Vec<Step>, Problem> {
         planner.definition("project", name, project, state.projects.get(&**name), Request::Project)?;
     }
     file.volumes.iter().try_for_each(|(name, volume)| planner.volume(name, volume))?;
+    super::sections::plan(&mut planner, file)?;
     Ok(planner.steps)
 }
 

@@ -25,6 +25,8 @@ pub struct State {
     pub presets: BTreeSet<String>,
     pub projects: BTreeMap<String, Values>,
     pub volumes: BTreeMap<String, VolumeState>,
+    /// The records of tiers, rules and caches.
+    pub records: backup::Records,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -86,6 +88,13 @@ impl State {
                 result => state.drives = result?.drives,
             }
         }
+        if file.is_none_or(|file| file.storage.is_some() || file.cache.is_some() || file.lifecycle.is_some())
+        {
+            match fetch_records(control).await {
+                Err(error) if file.is_none() && error.exit == exit::PERMISSION => {}
+                result => state.records = result?,
+            }
+        }
         let volumes = control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
         for v1::VolumeSummary { name, retired_name, .. } in volumes {
             if !file.map_or(retired_name.is_empty(), |file| file.volumes.contains_key(name.as_str())) {
@@ -99,6 +108,15 @@ impl State {
         }
         Ok(state)
     }
+}
+
+async fn fetch_records(control: &Control) -> Result<backup::Records> {
+    let mut records = Vec::new();
+    for prefix in super::sections::PREFIXES {
+        let request = v1::ListRecordsRequest { prefix: prefix.into(), changed_since: None };
+        records.extend(control.call(request, Rpc::list_records).await?.records);
+    }
+    Ok(client::records::from_api(records))
 }
 
 async fn fetch_volume(control: &Control, name: &str) -> Result<VolumeState> {

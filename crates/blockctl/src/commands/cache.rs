@@ -162,7 +162,7 @@ impl Set {
     }
 }
 
-fn generate_secret() -> Result<Secret> {
+pub fn generate_secret() -> Result<Secret> {
     let mut key = [0; 32];
     let failed = |error: getrandom::Error| {
         CliError::io("the random number generator", &std::io::Error::other(error.to_string()))
