@@ -84,10 +84,14 @@ fn a_volume_goes_hot_warm_cold_and_back_by_rule() -> Result<()> {
     assert_eq!(preview.strings("steps", "object")?, ["data", "tmp-kept", "tmp-old"]);
 
     let set_clock = |offset: &str| std::fs::write(cluster.dir().join("clock-offset"), offset);
+    wait_until("the new drive", 60, || {
+        Ok(cluster.json("drive list")?.strings("drives", "state")? == ["up", "up"])
+    })?;
     set_clock("31d")?;
     wait_for_tier(&cluster, "data", "warm")?;
     wait_until("the trash", 60, || Ok(cluster.volumes()?.len() == 3))?;
     assert_eq!(cluster.json("volume list --trash")?.strings("volumes", "name")?, ["tmp-old"]);
+    wait_until("the move", 90, || Ok(cluster.show("data")?["pool"]["job"].is_null()))?;
     set_clock("91d")?;
     wait_for_tier(&cluster, "data", "cold")?;
     assert_eq!(cluster.show("data")?.string("hold/kind")?, "cold");
@@ -95,11 +99,12 @@ fn a_volume_goes_hot_warm_cold_and_back_by_rule() -> Result<()> {
     ensure!(cluster.snapshots("data")?.is_empty() && read_uri(&cluster.uri("n1", "data")).is_err());
     ensure!(cluster.json("cost")?.uint("projects/0/cold_bytes")? > 0);
 
-    cluster.ctl("backup prune data --keep-last 1 --yes")?;
+    cluster.refused("backup prune data --keep-last 1 --yes", "E2827")?;
     for id in backup_ids(&cluster, "data")? {
         cluster.refused(&format!("backup delete {id} --yes"), "E2827")?;
     }
-    cluster.ctl("backup prune")?;
+    cluster.ctl(&format!("backup delete {} --yes", back_up(&cluster, "backup create tmp-attached")?))?;
+    ensure!(cluster.json("backup prune")?.uint("freed_bytes")? > 0);
     cluster.ctl("tier move data hot")?;
     check(&cluster, "data@old", &old)?;
     check(&cluster, "data", &current)?;
