@@ -58,7 +58,9 @@ export function open({ name, reload }) {
     };
     const loadBackups = async () => {
       const routes = ['/repositories', path`/backups?volume=${name}`, path`/drills?volume=${name}`];
-      backups = Object.assign(...(await Promise.all(routes.map(get))));
+      // During an upgrade, the leader may be too old to have backups. The rest of the page works without them.
+      const none = [{ repositories: [], volumes: [], drills: [] }];
+      backups = Object.assign(...(await Promise.all(routes.map(get)).catch(() => none)));
     };
     await Promise.all([charts.load(), loadBackups(), version !== treeVersion && loadTree()]);
   }
@@ -92,9 +94,9 @@ export function open({ name, reload }) {
     return [
       heading(
         { title: name, parent: ['#/volumes', 'Volumes'], status },
-        action('Snapshot', () => actions.createSnapshot(volume), 'primary'),
+        !volume.hold && action('Snapshot', () => actions.createSnapshot(volume), 'primary'),
         canBackUp && action('Back up', () => actions.backUp(volume, backups.repositories)),
-        action('Clone', () => actions.cloneVolume({ volume: name })),
+        !volume.hold && action('Clone', () => actions.cloneVolume({ volume: name })),
         action('Grow', () => actions.growVolume(volume)),
         action('Delete', () => actions.deleteVolume(volume), 'danger'),
       ),
