@@ -214,7 +214,7 @@ mod tests {
         assert_eq!(by_group(all.values().flatten()).iter().map(Vec::len).collect::<Vec<_>>(), [2, 1, 1]);
         all.insert("b".into(), Vec::new());
         assert_eq!(id(&all, "a", None), None);
-        // A member without a standby holds nobody back.
+        // A member without a standby does not delay the others.
         all.remove("b");
         assert_eq!(id(&all, "a", None).as_deref(), Some("a3"));
     }

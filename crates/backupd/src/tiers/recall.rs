@@ -24,7 +24,7 @@ const PROGRESS: &str = "recall";
 struct Progress {
     /// The number of snapshots that are done.
     done: usize,
-    /// What the volume held after the last of them.
+    /// The volume's contents after the last of them.
     start: Start,
     /// The least final size. A cold volume can have been enlarged.
     size: u64,
