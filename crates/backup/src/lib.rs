@@ -10,7 +10,7 @@
 //! | `backup/repository-status/NAME` | [`RepositoryStatus`] | the daemons |
 //! | `catalog/REPOSITORY/VOLUME` | [`Catalog`] | the daemons |
 //! | `backup/policy/NAME` | [`Policy`] | `backup policy create` |
-//! | `backup/policy-status/NAME` | [`PolicyStatus`] | whoever starts a run |
+//! | `backup/policy-status/NAME` | [`PolicyStatus`] | the daemon or client that starts a run |
 //! | `backup/volume/REPOSITORY/VOLUME` | [`VolumeStatus`] | the daemons |
 //! | `backup/drill/REPOSITORY/VOLUME` | [`DrillResult`] | the daemons |
 //! | `backup/task/ID` | [`Task`] | its submitter, and then the daemon that runs it |

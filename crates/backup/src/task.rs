@@ -43,7 +43,7 @@ impl Record for TaskCounter {
     const PREFIX: &'static str = "backup/task-counter";
 }
 
-/// What a task does.
+/// The work of a task.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
@@ -290,7 +290,7 @@ impl fmt::Display for Failure {
 pub struct Task {
     /// Its number, which it gets when it is submitted.
     pub id: TaskId,
-    /// What it does.
+    /// Its work.
     pub work: Work,
     /// Its state.
     pub state: TaskState,
@@ -308,13 +308,13 @@ pub struct Task {
     pub started_ms: u64,
     /// When it ended.
     pub ended_ms: u64,
-    /// What it is doing, or once it is done, a sentence that reports the result.
+    /// Its current step, or once it is done, a sentence that reports the result.
     pub message: String,
     /// The bytes of the current step that are done.
     pub done_bytes: u64,
     /// The bytes of the current step, or 0 if they are not known.
     pub total_bytes: u64,
-    /// What a later attempt needs in order to resume or to clean up.
+    /// The values that a later attempt needs in order to resume or to clean up.
     pub checkpoint: BTreeMap<String, Value>,
     /// The result for programs, once it is done. Its form depends on the work.
     pub result: Value,

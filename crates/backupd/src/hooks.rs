@@ -1,7 +1,7 @@
 //! Runs the executables that root has installed in the hooks directory.
 //!
-//! Whoever can change a policy chooses only a name. The file and its directory must belong to root, or to the user
-//! of the daemon, and nobody else may be able to write to them.
+//! A policy gives only a name. The file and its directory must belong to root, or to the user
+//! of the daemon, and must not be writable by other users.
 //!
 //! A thaw must run even if the daemon dies. It is therefore noted in the state directory before the freeze starts,
 //! and the daemon runs the thaws that it finds there when it starts.

@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The most attempts of any task, even if each makes progress.
 const CLAIMS_MAX: u32 = 100;
 
-/// Returns whether nobody is waiting for the work.
+/// Returns whether no user is waiting for the work.
 fn is_background(work: &Work) -> bool {
     match work {
         Work::Backup(work) => work.policy.is_some(),

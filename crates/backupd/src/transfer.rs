@@ -212,7 +212,7 @@ impl Source for SnapshotSource {
     }
 }
 
-/// What a volume holds before [`apply`] first writes to it.
+/// The contents of a volume before [`apply`] first writes to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Contents<'a> {
     /// Only zeroes, like a new volume.

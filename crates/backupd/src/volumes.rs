@@ -115,7 +115,7 @@ pub async fn try_delete_snapshot(daemon: &Daemon, snapshot: &v1::Snapshot) -> Re
     }
 }
 
-/// What a backup records about its volume, so that a restore can create one like it.
+/// The settings of a volume that a backup records, so that a restore can create one like it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VolumeSpec {

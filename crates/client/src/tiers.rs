@@ -39,7 +39,7 @@ pub struct Step {
     pub volume_id: u64,
     /// The name of its snapshot, if the step concerns one.
     pub snapshot: Option<String>,
-    /// What is to be done.
+    /// The action to take.
     pub action: Action,
     /// The object's age in milliseconds.
     pub age_ms: u64,

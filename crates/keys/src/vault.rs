@@ -120,7 +120,7 @@ impl VaultKey {
         }
     }
 
-    /// Sends a request. The token is read anew each time, because an agent may replace it.
+    /// Sends a request. The token is read again each time, because an agent may replace it.
     fn post(&self, path: &str, body: &Value) -> Result<Value, Error> {
         let token = read(&self.token_file)?;
         let roots = if self.address.starts_with("https:") { self.roots()? } else { Vec::new() };

@@ -107,11 +107,11 @@ impl Error {
 pub struct Damage {
     /// The object's name, relative to the repository.
     pub object: String,
-    /// What is wrong with it.
+    /// The defect.
     pub problem: Problem,
 }
 
-/// What is wrong with an object.
+/// A defect of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Problem {

@@ -24,7 +24,7 @@ const LIST_LENGTH: usize = 100_000;
 /// The objects in one batch. S3 deletes this many in one request.
 const BATCH_LENGTH: usize = 1000;
 
-/// What a prune does.
+/// The options of a prune.
 #[derive(Debug, Clone)]
 pub struct PruneOptions {
     /// The IDs of the backups to delete. Pinned backups are kept, and unknown IDs are ignored.
@@ -40,7 +40,7 @@ impl Default for PruneOptions {
     }
 }
 
-/// What a prune did.
+/// The result of a prune.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PruneReport {
     /// The backups that were deleted.

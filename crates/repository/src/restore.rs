@@ -34,7 +34,7 @@ pub trait Sink: Send + Sync {
     fn flush(&self) -> BoxFuture<'_, io::Result<()>>;
 }
 
-/// What the sink already holds. By default it must read as zeros, like a new volume.
+/// The previous contents of the sink. By default it must read as zeros, like a new volume.
 #[derive(Debug, Clone, Default)]
 pub struct RestoreOptions {
     /// The sink holds exactly this backup, so only the difference is written. If the sizes differ, resize the

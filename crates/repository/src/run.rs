@@ -125,7 +125,7 @@ impl<'a> Run<'a> {
             return Err(error);
         }
         self.repository.put_marker(&path(COMMITS, &self.id)).await?;
-        // If it is still registered now, nobody has taken the manifest for abandoned.
+        // If it is still registered now, no prune has taken the manifest for abandoned.
         if self.is_registered().await? {
             return Ok(());
         }

@@ -39,7 +39,7 @@ impl DamagedBackup {
     }
 }
 
-/// What a verification found.
+/// The result of a verification.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifyReport {
     /// The IDs of the backups that are intact.

@@ -20,7 +20,7 @@ const RETRY_STALLED_AFTER_MS: u64 = 12 * MINUTE;
 pub struct Warning {
     /// The health code, which `blockctl explain` describes.
     pub code: &'static str,
-    /// What is wrong.
+    /// The description of the problem.
     pub text: String,
     /// What to do.
     pub action: String,

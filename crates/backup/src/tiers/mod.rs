@@ -8,7 +8,7 @@
 //! | `backup/cold/ID` | [`ColdVolume`] | the daemons |
 //! | `backup/age-reset/ID` | [`AgeReset`] | `tier move`, and the daemons |
 //! | `backup/lifecycle-rule/NAME` | [`Rule`] | `lifecycle rule set` |
-//! | `backup/lifecycle-status` | [`LifecycleStatus`] | whoever starts a run |
+//! | `backup/lifecycle-status` | [`LifecycleStatus`] | the daemon or client that starts a run |
 
 mod lifecycle;
 mod standby;

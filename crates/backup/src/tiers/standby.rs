@@ -129,7 +129,7 @@ pub struct RecoveryPoint {
 /// An update in progress. Until it has ended, the volume is a mixture of `from` and `to`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Update {
-    /// What the volume held before.
+    /// The previous contents of the volume.
     pub from: Start,
     /// The ID of the backup that is being written.
     pub to: String,
@@ -137,7 +137,7 @@ pub struct Update {
     pub position: String,
 }
 
-/// What a volume holds before a backup is written to it.
+/// The contents of a volume before a backup is written to it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Start {

@@ -211,7 +211,7 @@ pub fn preserved(job: &Job) -> Vec<String> {
     job.recall("preserved").unwrap_or_default()
 }
 
-/// Returns the volume to its snapshot. What was written since is lost.
+/// Returns the volume to its snapshot. Later writes are lost.
 pub async fn roll_back(job: &Job, volume: &HeldVolume, snapshot: &v1::Snapshot) -> Result<()> {
     job.commit(Commit::new()).await?;
     let name = snapshot.name.clone();

@@ -40,7 +40,7 @@ pub fn failback_pin_prefix(cluster: &str) -> String {
     format!("failback {cluster} ")
 }
 
-/// What a task has done with one standby.
+/// The result of a task for one standby.
 #[derive(Clone, Serialize, Deserialize)]
 struct Report {
     volume: String,

@@ -905,7 +905,7 @@ pub const ERRORS: &[Entry] = entries! {
     E2829 "Backup or restore cannot transfer data"
 
     /// A hook is an executable in `/etc/blockd/hooks`, on every node. The file and the directory must belong to root,
-    /// and nobody else may be able to write to them.
+    /// and must not be writable by other users.
     E2830 "Hook is missing or unsafe"
 
     /// A freeze hook, a thaw hook or a drill's command exited with an error or ran out of time. The `cause` line has

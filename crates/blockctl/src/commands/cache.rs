@@ -209,7 +209,7 @@ fn settings_json(settings: &Settings) -> Value {
 /// One cache. `stats` is `None` if its node is not reporting.
 struct Cache {
     node: String,
-    /// What it holds: `snapshots` or `backups`.
+    /// The kind of its contents: `snapshots` or `backups`.
     kind: &'static str,
     stats: Option<v1::CacheStats>,
 }

@@ -81,7 +81,7 @@ impl ClusterRpc {
         self.driver.read(read).await.map_err(shutting_down)
     }
 
-    /// Wraps `wrapped` anew with the newest wrapping key, and commits the result with the operation `op`.
+    /// Wraps `wrapped` again with the newest wrapping key, and commits the result with the operation `op`.
     async fn rewrap(&self, wrapped: &[WrappedKey], op: fn(Vec<WrappedKey>) -> KeyOp) -> Result<(), Status> {
         for batch in wrapped.chunks(KEYS_PER_COMMAND).map(<[_]>::to_vec) {
             let keys = self.members.keys.with(move |file| file.wrap(&file.unwrap(&batch)?)).await;
@@ -119,7 +119,7 @@ impl ClusterRpc {
         dry_run::stop()?;
         let mut outdated =
             self.read_keys(|state| Vec::from_iter(state.wrapped_keys().values().cloned())).await?;
-        // A key service at another address can have a different key of the same name, so its keys are always wrapped anew.
+        // A key service at another address can have a different key of the same name, so its keys are always wrapped again.
         outdated.retain(|key| key.wrapping_key != wrapping_key || wrapping_key.starts_with("vault:"));
         self.rewrap(&outdated, KeyOp::Rewrap).await?;
         outdated.retain(|key| key.wrapping_key != wrapping_key);

@@ -15,7 +15,7 @@ pub(super) const FORMAT: &[u8] = b"extent/1";
 /// The length of the longest value in the shared cache, in bytes.
 pub const SHARED_VALUE_MAX: usize = BLOCKS_PER_EXTENT as usize * (1 + size_of::<u32>() + BLOCK);
 
-/// What is known about a block of a view. A bad block is unknown.
+/// The cached state of a block of a view. A bad block is unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Block<'a> {
     Unknown,

@@ -9,7 +9,7 @@ use super::seal::{Domain, random};
 use super::{MANIFESTS, is_hex, path};
 use crate::{Error, Repository, Result};
 
-/// What a backup holds.
+/// The kind of a backup's contents.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
@@ -25,7 +25,7 @@ pub enum Kind {
 pub struct Manifest {
     /// The backup's ID: 6 hexadecimal digits, a hyphen and 16 more.
     pub id: String,
-    /// What the backup holds.
+    /// The kind of its contents.
     pub kind: Kind,
     /// The name of the volume or the blob.
     pub volume: String,

@@ -27,7 +27,7 @@ pub fn random<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// What a keyed hash identifies. Equal input gives different hashes in different domains.
+/// The purpose of a keyed hash. Equal input gives different hashes in different domains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Domain {
     Chunk = 0,

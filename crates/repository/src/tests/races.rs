@@ -36,7 +36,7 @@ fn expand(image: &str) -> Vec<u8> {
     image.bytes().map(|digit| [digit - b'0'; 512]).collect::<Vec<_>>().concat()
 }
 
-/// What the operations have asked for and been promised.
+/// The requests of the operations, and their acknowledged results.
 #[derive(Default)]
 struct Facts {
     acknowledged: BTreeSet<String>,

@@ -221,7 +221,7 @@ async fn remove(context: &Context, name: &str) -> Result<Output> {
     Ok(change.report(Output::message("repository.remove/1", message)))
 }
 
-/// What the cluster knows about one repository.
+/// The cluster's records of one repository.
 struct Overview {
     name: String,
     config: RepositoryConfig,

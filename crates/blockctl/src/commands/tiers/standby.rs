@@ -67,7 +67,7 @@ impl Command {
 /// matching volume gets a standby as soon as it has a backup.
 ///
 /// If this cluster has such a volume, as it does on the way back after a failover, that volume becomes the standby. It
-/// must be detached. What it holds beyond the backups is first kept in a snapshot.
+/// must be detached. Data that the backups lack is first kept in a snapshot.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("standby add db db-wal", "standby add 'vm-*' --max-lag 26h --no-wait"))]
 pub struct Add {

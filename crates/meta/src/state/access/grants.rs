@@ -74,7 +74,7 @@ impl MetaState {
         let (mut grants, rights) =
             (self.access.grants.get(name).cloned().unwrap_or_default(), user.role.rights());
         if let Some(project) = rights.project.as_deref().filter(|_| rights.role == Role::Provisioner) {
-            // It received most of its grants by creating the volumes, and nobody would think of revoking them.
+            // It received most of its grants by creating the volumes, so an administrator would not think of revoking them.
             let project_of = |volume: &VolumeId| project_of(&self.volumes.get(volume)?.name);
             grants.retain(|volume, _| project_of(volume) == Some(project));
         }
