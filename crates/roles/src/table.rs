@@ -19,6 +19,8 @@ pub const SET_LIMITS: &str = "change the limits of a project or of its volumes";
 pub const CHANGE_PROJECT: &str = "move a volume into or out of a project";
 /// Cloning a project's volume to a name outside that project, where other users can read it.
 pub const COPY_OUT: &str = "clone a volume out of its project";
+/// Setting a label on which the backup daemons rely, such as the one that names a snapshot's backup.
+pub const SET_RESERVED_LABELS: &str = "set the labels that are reserved for backups";
 /// Cancelling a job that works on nodes or drives.
 pub const CANCEL_CLUSTER_JOB: &str = "cancel a drain or a balance job";
 /// Reading a daemon's recent log.
@@ -100,7 +102,7 @@ const TABLE: &[(Callers, &[&str])] = &[
         "AddNode", "DrainNode", "RemoveNode", "ReadmitNode", "RevokeNode", "SetMaintenance",
         "AddDrive", "DrainDrive", "RemoveDrive", "Balance", CANCEL_CLUSTER_JOB,
         "Backup", "AdoptVolume", "DiscardFound", "LoseDrive",
-        "RotateKeys", "ExportKeys", "ImportKeys", "EraseKey", "CommitRecords", READ_SECRETS,
+        "RotateKeys", "ExportKeys", "ImportKeys", "EraseKey", "CommitRecords", READ_SECRETS, SET_RESERVED_LABELS,
         "Token", "CancelTokens", "RotateCa", "CreateUser", "ListUsers", "DeleteUser", "GrantVolume", "RevokeVolume",
         "CreateApiToken", "ListApiTokens", "RevokeApiToken", "CheckApiToken",
     ]),

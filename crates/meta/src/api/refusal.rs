@@ -238,6 +238,7 @@ pub enum AdminRefusal {
 
 impl AdminRefusal {
     /// Returns the stable error code, which is displayed like `E1203`.
+    #[expect(clippy::too_many_lines, reason = "one arm per refusal")]
     pub fn code(&self) -> u16 {
         match self {
             AdminRefusal::NoCluster => 1001,

@@ -178,6 +178,7 @@ pub enum LoadError {
 
 /// The typed key of a row.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[expect(clippy::enum_variant_names, reason = "some rows hold encryption keys")]
 pub(crate) enum Key {
     Head,
     Settings,

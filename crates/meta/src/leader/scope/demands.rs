@@ -6,9 +6,13 @@ use crate::state::catalog::encryption::is_required;
 use crate::state::catalog::{CatalogRequest, Edits, Owner, Property, WriteMode};
 use crate::state::model::{Job, JobKind};
 use crate::state::pools::PoolRequest;
+use crate::state::records::RESERVED_LABELS;
 use proto::names::project_of;
 use proto::{JobId, VolumeId};
-use roles::table::{CANCEL_CLUSTER_JOB, CHANGE_PROJECT, COPY_OUT, ERASE, FORCE, PROTECT, SET_LIMITS, SHRINK};
+use roles::table::{
+    CANCEL_CLUSTER_JOB, CHANGE_PROJECT, COPY_OUT, ERASE, FORCE, PROTECT, SET_LIMITS, SET_RESERVED_LABELS,
+    SHRINK,
+};
 
 /// Something that a request names.
 pub(super) enum Object<'a> {
@@ -115,7 +119,21 @@ pub(super) fn privileges(state: &MetaState, request: &AdminRequest) -> impl Iter
     };
     let copies_out = matches!(request, AdminRequest::VolumeClone { source, name, .. }
         if project_of(source).is_some_and(|project| project_of(name) != Some(project)));
-    uses_force.then_some(FORCE).into_iter().chain(other).chain(copies_out.then_some(COPY_OUT))
+    let reserved = sets_reserved_label(request).then_some(SET_RESERVED_LABELS);
+    [uses_force.then_some(FORCE), other, copies_out.then_some(COPY_OUT), reserved].into_iter().flatten()
+}
+
+fn sets_reserved_label(request: &AdminRequest) -> bool {
+    let labels = match request {
+        AdminRequest::SnapshotCreate { labels, .. } | AdminRequest::SnapshotLabel { set: labels, .. } => {
+            labels
+        }
+        AdminRequest::VolumeCreate { config, .. }
+        | AdminRequest::VolumeClone { config, .. }
+        | AdminRequest::Catalog(CatalogRequest::Configure { config, .. }) => &config.labels,
+        _ => return false,
+    };
+    labels.keys().any(|key| RESERVED_LABELS.iter().any(|prefix| key.starts_with(prefix)))
 }
 
 /// Returns false for a `SetVolume` call, unless it changes only the I/O limits of a volume that the caller `owns`.

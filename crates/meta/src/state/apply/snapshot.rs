@@ -12,6 +12,7 @@ use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::event::EventKind;
 use crate::state::model::{Snapshot, SnapshotState};
+use crate::state::records::BACKUP_LABEL;
 use crate::state::rows::Key;
 use proto::control::{MetaRefusal, MetaResponse, SnapshotInfo};
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
@@ -183,10 +184,10 @@ impl MetaState {
         if !clones.is_empty() {
             return Err(AdminRefusal::HasClones { name: name(), clones });
         }
-        let count = self.snapshots_of(volume).count() as u64;
+        let wanted = || self.snapshots_of(volume).filter(|(_, s)| !s.labels.contains_key(BACKUP_LABEL));
+        let count = wanted().count() as u64;
         if count > 0 && !with_snapshots {
-            let snapshots =
-                self.snapshots_of(volume).take(NAMES_SHOWN_MAX).map(|(_, s)| s.name.clone()).collect();
+            let snapshots = wanted().take(NAMES_SHOWN_MAX).map(|(_, s)| s.name.clone()).collect();
             return Err(AdminRefusal::HasSnapshots { name: name(), count, snapshots });
         }
         Ok(())

@@ -6,6 +6,7 @@ use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::event::EventKind;
+use crate::state::records::BACKUP_LABEL;
 use crate::state::rows::Key;
 use proto::limits::NAME_MAX;
 use proto::{BranchId, VolumeId};
@@ -195,7 +196,8 @@ impl MetaState {
     }
 
     fn has_manual_snapshots(&self, volume: VolumeId) -> bool {
-        self.snapshots_of(volume).any(|(_, snapshot)| snapshot.policy.is_none())
+        self.snapshots_of(volume)
+            .any(|(_, snapshot)| snapshot.policy.is_none() && !snapshot.labels.contains_key(BACKUP_LABEL))
     }
 
     /// Moves a retired volume to the trash if it has lost its last snapshot.

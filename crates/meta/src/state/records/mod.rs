@@ -35,6 +35,10 @@ const COMMIT_MAX: usize = 1 << 20;
 const TEXT_MAX: usize = 1000;
 /// The label that a snapshot of a held volume must have. It shows that the holder has requested the snapshot.
 pub const HELD_LABEL: &str = "blockd.held";
+/// Marks a snapshot that a backup daemon keeps for itself. It does not stand in the way of deleting its volume.
+pub(crate) const BACKUP_LABEL: &str = "blockd.backup-policy";
+/// The backup daemons trust the labels whose keys begin like this, so only an administrator of the cluster may set them.
+pub(crate) const RESERVED_LABELS: [&str; 3] = ["blockd.backup", HELD_LABEL, "blockd.task"];
 const ATTACHES_KEPT: usize = 32;
 /// A tool that opens a volume several times in a row accesses it once.
 const ATTACH_MERGE_MS: u64 = 60_000;

@@ -84,6 +84,7 @@ fn check_commands(cluster: &Cluster) -> Result<()> {
 fn check_boundaries(cluster: &Cluster) -> Result<()> {
     cluster.ctl("user create op --role operator --output op")?;
     as_user(cluster, "op", "volume clone secret/base@s lab/leak")?.error_code("E2101")?;
+    as_user(cluster, "op", "snapshot label lab/db@s blockd.backup.r=forged")?.error_code("E2101")?;
     cluster.refused("user create bob --role admin --output bob --replace", "E1921")?;
     cluster.refused("token create ci --role operator --replace", "E1921")?;
 
@@ -97,7 +98,7 @@ fn check_boundaries(cluster: &Cluster) -> Result<()> {
 
     cluster.ctl("user create k8s --role provisioner --project lab --output k8s")?;
     as_user(cluster, "k8s", "volume create lab/pvc --size 4MiB")?.success()?;
-    as_user(cluster, "k8s", "volume list")?.success()?.mentions(&["lab/pvc"])?;
+    ensure!(as_user(cluster, "k8s", "volume list")?.success()?.text().contains("lab/pvc"));
     cluster.ctl("volume rename lab/pvc secret/pvc")?;
     as_user(cluster, "k8s", "volume create lab/next --size 4MiB")?.success()?;
     eventually(60, || write(&tls_uri(cluster, "k8s", "lab/next")?, &[7; 4096]))?;
