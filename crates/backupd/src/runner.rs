@@ -23,6 +23,9 @@ const TAKEOVER_AFTER: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The most attempts of any task, even if each makes progress.
 const CLAIMS_MAX: u32 = 100;
+/// The code with which metad refuses to change a volume whose drives have not reported since a restore of the metadata.
+const FROZEN: u32 = 1701;
+const FROZEN_PAUSE: Duration = Duration::from_secs(10);
 
 /// Returns whether no user is waiting for the work.
 fn is_background(work: &Work) -> bool {
@@ -264,6 +267,20 @@ async fn finish(job: &Job, outcome: Outcome) -> Result<()> {
     Ok(())
 }
 
+/// Returns a task to the queue after a pause, without counting the attempt. A volume stays frozen for as long as the
+/// recovery of the metadata takes, and ending the task would leave it on hold for ever.
+async fn postpone(job: &Job, error: &Error) -> Result<()> {
+    tokio::select! {
+        lost = renew(job, false) => return lost,
+        () = job.daemon.stopping() => {}
+        () = sleep(FROZEN_PAUSE) => {}
+    }
+    let requeue = |task: &mut Task| {
+        (task.state, task.claims, task.failure) = (TaskState::Queued, 1, Some(error.failure().clone()));
+    };
+    job.write(Commit::new(), requeue).await
+}
+
 /// Cleans up and ends a task that has failed, or without an `error`, that was cancelled.
 async fn give_up(job: &Job, work: &Work, error: Option<Error>) -> Result<()> {
     let mut failure = error.map(|error| error.failure().clone());
@@ -275,6 +292,7 @@ async fn give_up(job: &Job, work: &Work, error: Option<Error>) -> Result<()> {
     };
     let commit = match cleaned {
         Ok(commit) => commit,
+        Err(error) if error.failure().code == FROZEN => return postpone(job, &error).await,
         Err(error) if error.is_lost() || (error.is_temporary() && job.task().claims <= CLAIMS_MAX) => {
             // Without a pause, this daemon would claim the task again at once.
             sleep(RENEW_INTERVAL).await;

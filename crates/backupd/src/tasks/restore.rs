@@ -19,6 +19,8 @@ pub const SOURCE: &str = "source";
 const PINNED: &str = "pinned";
 /// The checkpoint that is set once the volume must no longer be deleted.
 const COMPLETE: &str = "complete";
+/// The checkpoint that is set once the task has found that it had already ended.
+const REVIVED: &str = "revived";
 
 const PIN_PREFIX: &str = "task ";
 /// The age in seconds at which the pin of a restore or a drill is taken to be abandoned. Each attempt renews it.
@@ -73,12 +75,14 @@ pub async fn find_and_pin(job: &Job, repo: &Repo, name: &str) -> Result<Manifest
 /// Fails if the task has already ended once. A restore of the cluster's metadata brings back the tasks that were
 /// running, and a guest may have written to the volume since. The pin tells, because it is not part of the metadata.
 async fn check_not_revived(job: &Job, repo: &Repo, volume: &str) -> Result<()> {
-    if job.recall(PINNED) != Some(true)
-        || job.recall(COMPLETE) == Some(true)
-        || repo.pins().await?.iter().any(|pin| pin.name == pin_name(job))
+    if job.recall(REVIVED) != Some(true)
+        && (job.recall(PINNED) != Some(true)
+            || job.recall(COMPLETE) == Some(true)
+            || repo.pins().await?.iter().any(|pin| pin.name == pin_name(job)))
     {
         return Ok(());
     }
+    job.note(REVIVED, true);
     job.remember(COMPLETE, true).await?;
     Err(Error::new(
         2826,
