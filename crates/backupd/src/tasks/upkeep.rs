@@ -1,15 +1,15 @@
 //! The tasks that concern a repository as a whole: connecting, listing, verifying, deleting and pruning.
 
 use crate::repositories::{self, Repo};
-use crate::transfer::with_progress;
+use crate::transfer::{VOLUME_ID, with_progress};
 use crate::{Daemon, Error, Job, Outcome, Result, volumes};
 use backup::{PruneWork, RepositoryConfig, RepositorySecret, RepositoryStatus, Retention, VerifyWork};
 use client::records::{self, Commit};
 use proto::exit;
 use proto::text::format_size;
-use repository::{PruneOptions, Repository};
+use repository::{Manifest, PruneOptions, Repository};
 use serde_json::json;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The most IDs in a task's result, which must fit into a record.
 const LISTED_MAX: usize = 1000;
@@ -89,7 +89,8 @@ pub async fn verify(job: &Job, work: &VerifyWork) -> Result<Outcome> {
 }
 
 /// Deletes those backups of a volume that `keep` does not retain, and returns their IDs. With a `policy`, only its
-/// backups count. Pinned backups, the newest one, and all backups of a held volume are left.
+/// backups count. Pinned backups, the newest one of each volume that has had the name, and all backups of a held
+/// volume are left.
 pub async fn apply_retention(
     daemon: &Daemon,
     repo: &Repo,
@@ -104,10 +105,14 @@ pub async fn apply_retention(
     backups.retain(|backup| policy.is_none() || backup.policy.as_deref() == policy);
     let retained =
         keep.retained(&Vec::from_iter(backups.iter().map(|backup| backup.time.saturating_mul(1000))));
-    // After a failover, the newest backup need not have the latest time.
-    backups.pop();
+    // After a failover, the newest backup need not have the latest time. The name may also have passed to a new
+    // volume, whose backups must not displace the last one of its predecessor.
+    let origin = |backup: &Manifest| (backup.cluster.clone(), backup.properties.get(VOLUME_ID).cloned());
+    let newest =
+        BTreeMap::from_iter(backups.iter().enumerate().map(|(index, backup)| (origin(backup), index)));
+    let is_expired = |index: &usize| !retained.contains(index) && newest.values().all(|kept| kept != index);
     let mut deleted = Vec::new();
-    for (_, backup) in backups.into_iter().enumerate().filter(|(index, _)| !retained.contains(index)) {
+    for (_, backup) in backups.into_iter().enumerate().filter(|(index, _)| is_expired(index)) {
         match repo.delete(&backup.id).await {
             Err(repository::Error::Pinned { .. } | repository::Error::NoSuchBackup { .. }) => {}
             result => result.map(|()| deleted.push(backup.id))?,
@@ -147,7 +152,7 @@ pub async fn prune(job: &Job, work: &PruneWork) -> Result<Outcome> {
     );
     if report.deferred_bytes > 0 {
         message += &format!(
-            "; {} must wait until the running backups have ended",
+            "; {} must wait until the running backups have ended, or for an hour after one was interrupted",
             format_size(report.deferred_bytes)
         );
     }

@@ -113,9 +113,31 @@ fn a_volume_goes_hot_warm_cold_and_back_by_rule() -> Result<()> {
     assert_eq!(cluster.ctl("lifecycle run")?.matches("data").count(), 0, "a recall resets the age");
     ensure!(cluster.ctl("lifecycle events")?.contains("data to the cold tier by rule archive"));
 
+    cluster.ctl("backup create data@old --full")?;
+    ensure!(
+        read_uri(&cluster.ctl("backup uri data")?)? == current,
+        "an old snapshot counts as the newest backup"
+    );
+
     cluster.refused("volume recover tmp-attached --from latest-snapshot --yes", "E2858")?;
     attached.client.disconnect();
     recovery_keeps_the_current_contents(&cluster, [&old, &current])?;
+    cluster.destroy()
+}
+
+#[test]
+fn a_new_volume_does_not_expire_the_last_backup_of_its_namesake() -> Result<()> {
+    let cluster = start(1)?;
+    cluster.ctl("backup policy create p --volumes v --schedule yearly --keep-last 1")?;
+    cluster.create_volume("v", "1MiB")?;
+    let first = back_up(&cluster, "backup policy run p")?;
+    cluster.wait("v", "detached")?;
+    // The daemon's own snapshot needs no `--with-snapshots`.
+    eventually(60, || cluster.ctl("volume delete v --now --yes"))?;
+    cluster.create_volume("v", "1MiB")?;
+    back_up(&cluster, "backup policy run p")?;
+    let last = back_up(&cluster, "backup policy run p")?;
+    assert_eq!(backup_ids(&cluster, "v")?, [first, last]);
     cluster.destroy()
 }
 
