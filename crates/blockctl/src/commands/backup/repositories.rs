@@ -183,7 +183,10 @@ fn users(records: &Records, name: &str) -> Vec<String> {
     let names_it =
         |json: &str| serde_json::from_str(json).is_ok_and(|value: Value| value["repository"] == name);
     let others = records.iter().filter(|(key, json)| !is_result(key) && names_it(json));
-    let others = others.map(|(key, _)| key.trim_start_matches(backup::WATCHED).replacen('/', " ", 1));
+    let others = others.map(|(key, json)| match serde_json::from_str::<backup::tiers::ColdVolume>(json) {
+        Ok(cold) => format!("cold volume {}", cold.volume),
+        Err(_) => key.trim_start_matches(backup::WATCHED).replacen('/', " ", 1),
+    });
     let is_cold = records.value::<TierConfig>(Tier::Cold.as_str()).is_some_and(|tier| tier.location == name);
     let patterns = records.value::<StandbySource>(name).unwrap_or_default().patterns.into_iter();
     let others = others
