@@ -9,6 +9,10 @@ pub const MANAGED_FOR: &str = "blockd.backup-for";
 pub const HELD: &str = "blockd.held";
 /// Marks a volume that a task has created and not yet put on hold.
 pub const CREATED_BY: &str = "blockd.task";
+/// Marks a snapshot that a recall has restored. Its contents are older than its creation time.
+pub const RECALLED: &str = "blockd.backup-recalled";
+/// The value of [`HELD`] for a snapshot with contents that were about to be overwritten.
+pub const SAFETY: &str = "safety";
 /// The start of the keys that [`equals_backup`] returns.
 pub const EQUALS_BACKUP_PREFIX: &str = "blockd.backup.";
 

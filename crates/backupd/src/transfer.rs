@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 
 /// The key in [`Manifest::properties`] of the volumes that were backed up as a group, with commas between them.
 pub const GROUP_MEMBERS: &str = "group_members";
+/// The key in [`Manifest::properties`] of the volume's ID in its cluster, which tells volumes of one name apart.
+pub const VOLUME_ID: &str = "volume_id";
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a restore flushes the volume and notes how far it has come.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
@@ -53,6 +55,8 @@ pub struct BackupOptions {
     pub bwlimit: Option<u64>,
     /// The volumes that are backed up together with this one, by which a standby knows when the group is complete.
     pub members: Vec<String>,
+    /// Whether the snapshot was taken for this backup, so that it is the volume's newest state whatever the clocks say.
+    pub is_current: bool,
 }
 
 /// Returns the backup that a snapshot is labelled to equal, if that still exists.
@@ -97,6 +101,14 @@ async fn is_unchanged(daemon: &Daemon, snapshot: &v1::Snapshot) -> Result<bool> 
     }
 }
 
+/// Returns whether an existing snapshot must not become the volume's newest backup, which standbys and restores use.
+async fn is_outdated(repo: &Repo, snapshot: &v1::Snapshot, time: u64) -> Result<bool> {
+    let is_older_than_it_seems = volumes::label(snapshot, labels::RECALLED).is_some()
+        || volumes::label(snapshot, labels::HELD) == Some(labels::SAFETY);
+    Ok(is_older_than_it_seems
+        || repo.latest(volumes::names(snapshot).0).await?.is_some_and(|newest| newest.time > time))
+}
+
 /// Backs up a sealed snapshot, and labels it as equal to the backup. Only the changes are read if an earlier snapshot
 /// has such a label. If the snapshot already has a backup, that is returned.
 ///
@@ -123,15 +135,17 @@ pub async fn back_up(
     let spec = volumes::describe(daemon, volume).await?;
     let mut properties = BTreeMap::from([
         (CLUSTER_NAME.to_owned(), repo.cluster_name.clone()),
+        (VOLUME_ID.to_owned(), volumes::show(daemon, volume).await?.id.to_string()),
         (VOLUME_SPEC.to_owned(), serde_json::json!(spec).to_string()),
     ]);
     properties.extend(spec.encrypted.then(|| (ENCRYPTED.to_owned(), "true".to_owned())));
     properties
         .extend((options.members.len() > 1).then(|| (GROUP_MEMBERS.to_owned(), options.members.join(","))));
+    let time = (snapshot.created_ms + daemon.clock_offset_ms()) / 1000;
     let request = BackupRequest {
         volume: volume.into(),
         size: snapshot.size,
-        time: (snapshot.created_ms + daemon.clock_offset_ms()) / 1000,
+        time,
         snapshot: name.into(),
         cluster: repo.cluster.clone(),
         policy: options.policy.clone(),
@@ -139,6 +153,7 @@ pub async fn back_up(
         properties,
         base,
         resume: Some(job.tag()),
+        historical: !options.is_current && is_outdated(repo, snapshot, time).await?,
     };
     let control = repo.control(options.bwlimit);
     let manifest = with_progress(job, &control, repo.backup(&request, &source, &control)).await?;
@@ -304,10 +319,14 @@ pub async fn apply(
             job.note(RESTORED, (&what, done));
         }
     };
-    tokio::select! {
-        result = with_progress(job, &control, repo.restore(&manifest.id, &sink, &options, &control)) => result.map(drop)?,
-        error = checkpoints => return Err(error.into()),
+    let result = tokio::select! {
+        result = with_progress(job, &control, repo.restore(&manifest.id, &sink, &options, &control)) => result,
+        error = checkpoints => Err(error),
+    };
+    if result.as_ref().is_err_and(|error| error.damage().is_some()) {
+        repo.note_damage(daemon, std::slice::from_ref(&manifest.id), &[]).await?;
     }
+    result?;
     job.note(RESTORED, (&what, manifest.size));
     let (progress, checksum) = (control.progress(), sink.checksum.load(Ordering::Relaxed));
     drop(sink);
@@ -346,7 +365,7 @@ pub(crate) async fn read_back(
         job.progress(offset, manifest.size);
         io::Result::Ok(xxh3(offset, &data))
     };
-    let sums = stream::iter(offsets).map(|offset| read(offset)).buffered(8);
+    let sums = stream::iter(offsets).map(&read).buffered(8);
     let checksum = sums.try_fold(0_u64, |sum, next| async move { Ok(sum.wrapping_add(next)) }).await;
     let unreadable = |error: io::Error| {
         Error::new(2829, exit::FAILURE, format!("cannot read volume {}", volume.name))

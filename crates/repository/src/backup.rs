@@ -64,6 +64,8 @@ pub struct BackupRequest {
     /// The same for all attempts at one backup, such as the ID of a task. A new attempt fences the earlier ones,
     /// and prunes leave their uploads alone meanwhile. Stored chunks are not uploaded again in any case.
     pub resume: Option<String>,
+    /// Whether the image is known to be an outdated state of the volume. See [`Manifest::is_historical`].
+    pub historical: bool,
 }
 
 impl Repository {
@@ -226,7 +228,7 @@ impl<'a> Upload<'a> {
             finished_ms: now_ms(),
             snapshot: request.snapshot,
             cluster: request.cluster,
-            term: run.term,
+            term: if request.historical { 0 } else { run.term },
             policy: request.policy,
             group: request.group,
             base: self.base.as_ref().map(|base| base.id.clone()),

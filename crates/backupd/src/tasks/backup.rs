@@ -107,8 +107,13 @@ async fn back_up(job: &Job, repo: &Repo, work: &BackupWork, snapshot: &v1::Snaps
         members: work.volumes.clone(),
         full: work.full,
         bwlimit: work.bwlimit,
+        is_current: work.snapshot.is_none(),
     };
-    let entry = backup_catalog::entry(&transfer::back_up(job, repo, snapshot, &options).await?, false);
+    let manifest = transfer::back_up(job, repo, snapshot, &options).await?;
+    let entry = backup_catalog::entry(&manifest, false);
+    if manifest.is_historical() {
+        return Ok(entry);
+    }
     let (finished_ms, duration_ms) = (daemon.now_ms(), millis(start.elapsed()));
     let succeed = |status: &mut VolumeStatus| {
         // The backup of an old snapshot does not change the recovery point.

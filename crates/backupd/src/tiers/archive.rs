@@ -140,7 +140,8 @@ async fn back_up_fully(job: &Job, repo: &Repo, snapshot: &v1::Snapshot) -> Resul
     let made: Option<String> = job.recall("full_backup");
     let full =
         made.is_none() || made.as_deref() != volumes::label(snapshot, &labels::equals_backup(&repo.name));
-    let id = transfer::back_up(job, repo, snapshot, &BackupOptions { full, ..Default::default() }).await?.id;
+    let options = BackupOptions { full, is_current: is_temporary(snapshot), ..Default::default() };
+    let id = transfer::back_up(job, repo, snapshot, &options).await?.id;
     job.remember("full_backup", &id).await.map(|()| id)
 }
 

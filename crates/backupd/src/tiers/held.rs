@@ -198,7 +198,7 @@ pub async fn ensure_snapshot(
 /// Keeps the volume's contents in a snapshot that no daemon deletes, before they are overwritten.
 pub async fn preserve(job: &Job, volume: &HeldVolume, prefix: &str) -> Result<()> {
     let name = format!("{prefix}-{}", job.tag());
-    ensure_snapshot(job, volume, &name, &[(labels::HELD, "safety")]).await?;
+    ensure_snapshot(job, volume, &name, &[(labels::HELD, labels::SAFETY)]).await?;
     let (mut all, full_name) = (preserved(job), format!("{}@{name}", volume.name));
     if !all.contains(&full_name) {
         all.push(full_name);

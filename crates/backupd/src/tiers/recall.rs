@@ -185,6 +185,7 @@ async fn create_snapshot(job: &Job, repo: &Repo, volume: &HeldVolume, cold: &Col
         volumes::snapshots(daemon, &volume.name).await?.into_iter().find(|snapshot| snapshot.id == cold.id);
     let mut all = cold.labels.clone();
     all.insert(labels::equals_backup(&repo.name), cold.backup.clone());
+    all.insert(labels::RECALLED.into(), String::new());
     let is_marked = all.contains_key(labels::HELD);
     all.entry(labels::HELD.into()).or_default();
     let request = v1::CreateSnapshotsRequest {

@@ -41,7 +41,7 @@ pub struct Manifest {
     pub snapshot: String,
     /// The cluster that wrote the backup.
     pub cluster: String,
-    /// The [term](crate::Owner::term) in which that cluster owned the volume.
+    /// The [term](crate::Owner::term) in which that cluster owned the volume, or 0 for a historical backup.
     pub term: u64,
     /// The policy that asked for the backup.
     pub policy: Option<String>,
@@ -65,6 +65,11 @@ impl Manifest {
     /// Sorts backups of one volume from old to new. A later owner's backups are newer whatever its clock says.
     pub fn order(&self) -> (u64, u64, u64) {
         (self.term, self.time, self.finished_ms)
+    }
+
+    /// Whether the backup was made of an outdated state. It then sorts before all other backups, whatever its time.
+    pub fn is_historical(&self) -> bool {
+        self.term == 0
     }
 
     pub(crate) fn root_ref(&self) -> Result<Ref> {
