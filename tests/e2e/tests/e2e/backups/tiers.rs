@@ -205,3 +205,29 @@ fn cold_volumes_survive_killed_daemons_and_outdated_metadata() -> Result<()> {
     wait_until("the pins of the erased volume to go", 60, || Ok(pinned(&cluster, "data")? == 0))?;
     cluster.destroy()
 }
+
+#[test]
+#[ignore = "takes a minute"]
+fn a_restore_that_old_metadata_revives_releases_its_volume_unchanged() -> Result<()> {
+    let cluster = start(3)?;
+    let mut guest = Guest::start(&cluster, "n1", "source", 8, "")?;
+    cluster.ctl("backup create source")?;
+    let restore = cluster.json("backup restore source --as new --bwlimit 1MB/s --no-wait")?;
+    let job = restore.string("jobs/0")?;
+    wait_for_progress(&cluster, job)?;
+    cluster.ctl("cluster backup metadata")?;
+    cluster.ctl(&format!("job wait {job} --timeout 180"))?;
+    guest.client = Client::connect(&cluster.uri("n1", "new").parse()?, Settings::default())?;
+    guest.write(0, 8 * CHUNK)?;
+    guest.client.disconnect();
+    cluster.wait("new", "detached")?;
+
+    replace_all_metads(&cluster, "m1 m2 m3 n2 n3", "cluster restore metadata")?;
+    wait_until("the job to find the volume frozen", 120, || {
+        Ok(cluster.command(&format!("job show {job}")).outcome()?.text().contains("is frozen"))
+    })?;
+    cluster.start("n2 n3")?;
+    wait_until("the release", 120, || Ok(cluster.show("new")?["hold"].is_null()))?;
+    check(&cluster, "new", &guest.image)?;
+    cluster.destroy()
+}
