@@ -125,7 +125,13 @@ async fn points(control: &Control, name: &str, volume: Option<&v1::Volume>) -> R
     {
         let status = records::get::<RepositoryStatus>(control, &catalog.repository).await?;
         let damaged = status.map(|status| status.value.damaged).unwrap_or_default();
-        for backup in catalog.backups.into_iter().filter(|backup| !damaged.contains(&backup.id)) {
+        // The catalog is ordered by the age of the contents, which for a recalled snapshot exceeds that of the snapshot.
+        let (mut backups, mut limit_ms) = (catalog.backups, u64::MAX);
+        for backup in backups.iter_mut().rev() {
+            limit_ms = limit_ms.min(backup.taken_ms);
+            backup.taken_ms = limit_ms;
+        }
+        for backup in backups.into_iter().filter(|backup| !damaged.contains(&backup.id)) {
             points.push(Point {
                 name: backup.id,
                 repository: Some(catalog.repository.clone()),
