@@ -18,8 +18,10 @@ impl FeatureLevel {
     /// Adds the role `provisioner`, publications, retired volumes, API tokens, the webhook, pools, projects, classes,
     /// labels, I/O limits, roles, the audit log, encryption, records and holds.
     pub const PROVISIONING: FeatureLevel = FeatureLevel(2);
+    /// Adds several shards per node, sliced drives, faster flushes and the pace of rebuilds.
+    pub const SHARDS: FeatureLevel = FeatureLevel(3);
     /// The newest level that this release defines.
-    pub const NEWEST: FeatureLevel = FeatureLevel::PROVISIONING;
+    pub const NEWEST: FeatureLevel = FeatureLevel::SHARDS;
     /// The level of the cargo feature `next-version`, which exists only to test upgrades.
     pub const NEXT_VERSION: FeatureLevel = FeatureLevel(FeatureLevel::NEWEST.0 + 1);
 }

@@ -11,6 +11,7 @@
 //! - [`replication`] defines the state that sessions, drives and metad agree on.
 //! - [`wire`] is the data plane between nodes. Read [`message`] first.
 //! - [`control`] is the control plane between a node and metad.
+//! - [`shard`] assigns branches to the threads of a node.
 //! - [`keys`] defines the keys of encrypted volumes.
 //! - [`compat`] lets the formats of both planes grow from release to release.
 //! - [`payload`], [`time`], [`collections`], [`text`] and [`exit`] are utilities.
@@ -30,6 +31,7 @@ pub mod names;
 pub mod payload;
 pub mod qos;
 pub mod replication;
+pub mod shard;
 pub mod text;
 pub mod time;
 pub mod units;
@@ -46,7 +48,9 @@ pub use ids::*;
 pub use payload::{Page, PageBuf, Payload};
 pub use record::{Record, RecordKind};
 pub use refusal::Refusal;
+pub use shard::ShardId;
 pub use time::{Span, Time};
 pub use units::{BlockRange, Geometry};
 pub use views::{BranchViews, CommitIndex, Level, Relink, RetentionList, Sealing, VolumeLabel};
 pub use watermarks::{Version, Watermarks};
+pub use wire::Frames;

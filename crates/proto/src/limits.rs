@@ -68,6 +68,8 @@ pub const REPORT_RUNS_MAX: usize = 1 << 18;
 /// The maximum size of a frame payload in bytes, and therefore of the data in one read reply.
 pub const FRAME_PAYLOAD_MAX: usize = 1 << 20;
 
+/// The most shards in one blockd process. Two nodes have one link in each direction for each pair of their shards.
+pub const SHARDS_MAX: u8 = 16;
 /// The nominal duration of a lease (`docs/internals/consistency.md#reads-and-leases`).
 pub const LEASE_DURATION: Span = Span::secs(3);
 /// The interval at which the holder renews its lease.
@@ -128,6 +130,8 @@ pub const JOURNAL_MAX: u64 = 2 << 30;
 pub const REPLAY_MAX: u64 = 384 << 20;
 /// The size in bytes of the smallest drive that can be formatted.
 pub const DRIVE_MIN: u64 = 256 << 20;
+/// The maximum number of slices of a drive. Each needs [`DRIVE_MIN`] bytes.
+pub const SLICES_MAX: u8 = 8;
 
 /// While the watermarks advance, they are sent to replicas and stored at least this often
 /// (`docs/internals/consistency.md#writes`).

@@ -7,7 +7,7 @@
 //! sizes fit the largest chunk or volume, so that later arithmetic on them cannot overflow. After a
 //! [`FrameError`] the caller must close the connection.
 
-use crate::frame::{FLAG_HAS_CREDIT, FrameError, Header, Kind, RawAck, RawRun, RawVersion};
+use crate::frame::{FLAG_DURABLE, FLAG_HAS_CREDIT, FrameError, Header, Kind, RawAck, RawRun, RawVersion};
 use crate::ids::{ClusterId, Generation};
 use crate::limits::{
     BLOCK, BLOCKS_PER_EXTENT, CHUNK_BLOCKS_MAX, FRAME_HEADER, FRAME_PAYLOAD_MAX, VOLUME_SIZE_MAX,
@@ -175,12 +175,20 @@ fn take<'a>(input: &mut &'a [u8], want: usize) -> &'a [u8] {
     piece
 }
 
+/// Later versions may append fields after the shard, so trailing bytes are ignored.
+fn decode_hello(body: &[u8]) -> postcard::Result<Hello> {
+    let (mut hello, rest): (Hello, _) = postcard::take_from_bytes(body)?;
+    if !rest.is_empty() {
+        hello.shard = postcard::take_from_bytes(rest)?.0;
+    }
+    Ok(hello)
+}
+
 fn decode(cluster: ClusterId, header: &Header, body: &[u8], payload: Payload) -> Result<Message, FrameError> {
     Ok(match header.kind {
-        // Later versions may append fields, so trailing bytes are ignored.
-        Kind::Hello => Message::Hello(Box::new(
-            postcard::take_from_bytes(body).map_err(|_| FrameError::Body(header.kind.code()))?.0,
-        )),
+        Kind::Hello => {
+            Message::Hello(Box::new(decode_hello(body).map_err(|_| FrameError::Body(header.kind.code()))?))
+        }
         Kind::Refuse => {
             let code: &[u8; 2] = body.first_chunk().ok_or(FrameError::Body(header.kind.code()))?;
             // A newer peer may send a code that this version does not know. It is still a refusal.
@@ -354,7 +362,7 @@ fn query(header: &Header, body: &[u8]) -> Result<Request, FrameError> {
 
 fn acks(header: &Header, body: &[u8]) -> Result<Reply, FrameError> {
     let raw = <[RawAck]>::ref_from_bytes(body).map_err(|_| FrameError::Body(header.kind.code()))?;
-    Ok(Reply::Acks(raw.iter().map(|a| a.get(header.scope.drive)).collect()))
+    Ok(Reply::Acks(raw.iter().map(|a| a.get(header.scope.drive, header.flags & FLAG_DURABLE != 0)).collect()))
 }
 
 fn read_done(

@@ -195,7 +195,7 @@ pub struct RawHeader {
     pub committed: RawVersion,
     /// The session's durable watermark: all in-sync replicas have flushed the writes up to this version.
     pub durable: RawVersion,
-    /// [`FLAG_HAS_CREDIT`] and [`FLAG_ACCEPT_UNCOMPARED`].
+    /// [`FLAG_HAS_CREDIT`], [`FLAG_ACCEPT_UNCOMPARED`] and [`FLAG_DURABLE`].
     pub flags: U32,
     /// Sent as zeroes and ignored on receipt.
     pub reserved: [u8; 20],
@@ -229,6 +229,8 @@ impl RawVersion {
 pub const FLAG_HAS_CREDIT: u32 = 1;
 /// The header flag that carries [`Scope::accept_uncompared`].
 pub const FLAG_ACCEPT_UNCOMPARED: u32 = 2;
+/// The header flag of an `Acks` frame in which every acknowledgement is [`Ack::durable`].
+pub const FLAG_DURABLE: u32 = 4;
 
 /// The 32-byte binary layout of an [`Ack`]. The frame header supplies the drive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
@@ -253,7 +255,7 @@ impl RawAck {
             service_micros: a.service_micros.into(),
         }
     }
-    pub(crate) fn get(self, drive: DriveId) -> Ack {
+    pub(crate) fn get(self, drive: DriveId, durable: bool) -> Ack {
         Ack {
             branch: BranchId(self.branch.get()),
             drive,
@@ -261,6 +263,7 @@ impl RawAck {
             chunk: ChunkIndex(self.chunk.get()),
             new_extents: self.extents.get(),
             service_micros: self.service_micros.get(),
+            durable,
         }
     }
 }
@@ -327,7 +330,7 @@ pub struct Header {
     pub token: u64,
     /// The frame's address and the session's state.
     pub scope: Scope,
-    /// The flags that are not part of the scope: [`FLAG_HAS_CREDIT`].
+    /// The flags that are not part of the scope: [`FLAG_HAS_CREDIT`] and [`FLAG_DURABLE`].
     pub flags: u32,
 }
 
@@ -442,7 +445,7 @@ impl FrameBuilder<'_> {
         *self.out = postcard::to_extend(&body, buffer).expect("writing to a Vec cannot fail");
         self.end(kind);
     }
-    /// Completes the frame by writing its header and appending the payload.
+    /// Completes the frame by writing its header. The caller must append `payload`.
     fn end_with(self, kind: Kind, payload: &Payload) {
         let body_at = self.start + FRAME_HEADER;
         let body_len = self.out.len() - body_at;
@@ -460,7 +463,6 @@ impl FrameBuilder<'_> {
             flags: self.flags,
         };
         header.write(&mut self.out[self.start..body_at]);
-        self.out.extend_from_slice(payload.bytes());
     }
     fn end(self, kind: Kind) {
         self.end_with(kind, &Payload::empty());
@@ -469,7 +471,11 @@ impl FrameBuilder<'_> {
 
 /// Appends a [`Hello`] frame to `out`.
 pub fn encode_hello(out: &mut Vec<u8>, hello: &Hello) {
-    FrameBuilder::new(out, 0, Scope::default()).postcard(Kind::Hello, hello);
+    let builder = FrameBuilder::new(out, 0, Scope::default());
+    match hello.shard {
+        crate::ShardId::ONLY => builder.postcard(Kind::Hello, hello),
+        shard => builder.postcard(Kind::Hello, (hello, shard)),
+    }
 }
 
 /// Appends a frame that refuses a handshake or ends a connection.
@@ -501,6 +507,19 @@ pub fn encode_next_version(out: &mut Vec<u8>) {
 ///
 /// Panics if the body or payload exceeds its limit.
 pub fn encode_request(out: &mut Vec<u8>, frame: &RequestFrame) {
+    encode_request_head(out, frame);
+    out.extend_from_slice(request_payload(frame).map_or(&[], Payload::bytes));
+}
+
+pub(super) fn request_payload(frame: &RequestFrame) -> Option<&Payload> {
+    match &frame.request {
+        Request::Write { payload, .. } | Request::Repair { payload, .. } => Some(payload),
+        _ => None,
+    }
+}
+
+/// Appends the header and the body of a request frame.
+pub(super) fn encode_request_head(out: &mut Vec<u8>, frame: &RequestFrame) {
     let mut builder = FrameBuilder::new(out, frame.token, frame.scope);
     match &frame.request {
         Request::Write { record, payload, has_credit } => {
@@ -563,6 +582,16 @@ pub fn encode_request(out: &mut Vec<u8>, frame: &RequestFrame) {
 /// Panics if the body or payload exceeds its limit, an acknowledgement is for a drive other than the frame's,
 /// or a read reply has fewer checksums than blocks.
 pub fn encode_reply(out: &mut Vec<u8>, frame: &ReplyFrame) {
+    encode_reply_head(out, frame);
+    out.extend_from_slice(reply_payload(frame).map_or(&[], Payload::bytes));
+}
+
+pub(super) fn reply_payload(frame: &ReplyFrame) -> Option<&Payload> {
+    if let Reply::ReadDone { payload, .. } = &frame.reply { Some(payload) } else { None }
+}
+
+/// Appends the header and the body of a reply frame.
+pub(super) fn encode_reply_head(out: &mut Vec<u8>, frame: &ReplyFrame) {
     let scope = Scope { drive: frame.drive, branch: frame.branch, ..Scope::default() };
     let mut builder = FrameBuilder::new(out, frame.token, scope);
     match &frame.reply {
@@ -570,6 +599,9 @@ pub fn encode_reply(out: &mut Vec<u8>, frame: &ReplyFrame) {
             for ack in acks {
                 assert_eq!(ack.drive, frame.drive, "all acks in a frame must be for its drive");
                 builder.append(RawAck::of(ack).as_bytes());
+            }
+            if !acks.is_empty() && acks.iter().all(|ack| ack.durable) {
+                builder.flags = FLAG_DURABLE;
             }
             builder.end(Kind::Acks);
         }

@@ -9,8 +9,9 @@ use crate::frame::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 use crate::ids::{ClusterId, ConnectionNumber, NodeId, ProcessNumber};
 use crate::message::{DriveHello, Hello};
 use crate::refusal::Refusal;
+use crate::shard::ShardId;
 
-/// The identity that the local process presents in every handshake.
+/// The identity that a local shard presents in every handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Identity {
     /// The cluster that this node belongs to.
@@ -19,6 +20,8 @@ pub struct Identity {
     pub node: NodeId,
     /// This process's number, which increases with every restart.
     pub process: ProcessNumber,
+    /// This shard.
+    pub shard: ShardId,
 }
 
 /// The result of a successful handshake.
@@ -30,6 +33,8 @@ pub struct Negotiated {
     pub peer: NodeId,
     /// The peer's process number.
     pub process: ProcessNumber,
+    /// The peer's shard.
+    pub shard: ShardId,
     /// The connection number that the initiator chose.
     pub connection: ConnectionNumber,
     /// The peer's drives. Only the acceptor reports them.
@@ -48,6 +53,7 @@ impl Identity {
             connection,
             auth: Vec::new(),
             drives,
+            shard: self.shard,
         }
     }
     /// Returns the initiator's first frame.
@@ -58,13 +64,19 @@ impl Identity {
     ///
     /// # Errors
     ///
-    /// Returns the refusal to send if the cluster or node is wrong, or there is no common protocol version.
+    /// Returns the refusal to send if the cluster, node or shard is wrong, or there is no common protocol version.
     pub fn accept(&self, hello: &Hello) -> Result<Negotiated, Refusal> {
         if hello.cluster != self.cluster {
             return Err(Refusal::WrongCluster);
         }
-        if hello.to != self.node || hello.from == self.node || hello.from == NodeId(0) {
+        let is_sibling = hello.process == self.process
+            && hello.shard.count == self.shard.count
+            && hello.shard.index != self.shard.index;
+        if hello.to != self.node || (hello.from == self.node && !is_sibling) || hello.from == NodeId(0) {
             return Err(Refusal::WrongNode);
+        }
+        if !hello.shard.is_valid() {
+            return Err(Refusal::Invalid);
         }
         let protocol = PROTOCOL_VERSION.min(hello.protocol);
         let ordered = hello.protocol_min <= hello.protocol;
@@ -75,6 +87,7 @@ impl Identity {
             protocol,
             peer: hello.from,
             process: hello.process,
+            shard: hello.shard,
             connection: hello.connection,
             drives: hello.drives.clone(),
         })
@@ -113,7 +126,12 @@ mod tests {
     use super::*;
 
     fn identity(node: u32) -> Identity {
-        Identity { cluster: ClusterId(7), node: NodeId(node), process: ProcessNumber(3) }
+        Identity {
+            cluster: ClusterId(7),
+            node: NodeId(node),
+            process: ProcessNumber(3),
+            shard: ShardId::ONLY,
+        }
     }
 
     #[test]
@@ -140,7 +158,9 @@ mod tests {
     fn each_invalid_field_is_refused() {
         type Edit = fn(&mut Hello);
         let b = identity(2);
-        let cases: [(Edit, Refusal); 7] = [
+        let cases: [(Edit, Refusal); 9] = [
+            (|h| h.shard = ShardId { index: 2, count: 2 }, Refusal::Invalid),
+            (|h| h.shard = ShardId { index: 0, count: 17 }, Refusal::Invalid),
             (|h| h.cluster = ClusterId(8), Refusal::WrongCluster),
             (|h| h.to = NodeId(3), Refusal::WrongNode),
             (|h| h.from = NodeId(2), Refusal::WrongNode),
@@ -157,6 +177,15 @@ mod tests {
             edit(&mut hello);
             assert_eq!(b.accept(&hello), Err(refusal), "{hello:?}");
         }
+    }
+
+    #[test]
+    fn a_node_accepts_only_the_other_shards_of_its_own_process() {
+        let shard = |index| Identity { shard: ShardId { index, count: 2 }, ..identity(1) };
+        let accept = |from: Identity| shard(0).accept(&from.initiate(NodeId(1), ConnectionNumber(1)));
+        assert_eq!(accept(shard(1)).unwrap().shard.index, 1);
+        assert_eq!(accept(shard(0)), Err(Refusal::WrongNode));
+        assert_eq!(accept(Identity { process: ProcessNumber(4), ..shard(1) }), Err(Refusal::WrongNode));
     }
 
     #[test]

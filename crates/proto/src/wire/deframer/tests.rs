@@ -287,6 +287,7 @@ fn reply_of() -> impl Strategy<Value = Reply> {
     });
     prop_oneof![
         prop::collection::vec((any::<u64>(), version(), any::<[u32; 3]>()), 0..20).prop_map(|acks| {
+            let durable = acks.len() % 2 == 1;
             let ack = |(b, version, [chunk, new_extents, service_micros]): (u64, Version, [u32; 3])| Ack {
                 branch: BranchId(b),
                 drive: DriveId(6),
@@ -294,6 +295,7 @@ fn reply_of() -> impl Strategy<Value = Reply> {
                 chunk: ChunkIndex(chunk),
                 new_extents,
                 service_micros,
+                durable,
             };
             Reply::Acks(acks.into_iter().map(ack).collect())
         }),
@@ -518,9 +520,14 @@ fn a_frame_is_accepted_from_the_version_of_its_kind_on() {
 #[test]
 fn only_handshake_frames_are_accepted_at_first() {
     assert_eq!(error_of(&mut Deframer::new(), &ping()), FrameError::Unexpected(Kind::Ping.code()));
-    let hello =
-        crate::handshake::Identity { cluster: ClusterId(1), node: NodeId(1), process: ProcessNumber(1) }
-            .initiate(NodeId(2), ConnectionNumber(1));
+    let shard = crate::ShardId { index: 1, count: 3 };
+    let hello = crate::handshake::Identity {
+        cluster: ClusterId(1),
+        node: NodeId(1),
+        process: ProcessNumber(1),
+        shard,
+    }
+    .initiate(NodeId(2), ConnectionNumber(1));
     let mut bytes = Vec::new();
     encode_hello(&mut bytes, &hello);
     let (got, error) = feed(&mut Deframer::new(), &bytes, &[11]);

@@ -63,7 +63,12 @@ impl Target {
             }
         };
         let (mut link, mut hello) = (Link { transport, deframer: Deframer::new() }, Vec::new());
-        let me = Identity { cluster: self.cluster, node: claimed, process: ProcessNumber(1 << 40) };
+        let me = Identity {
+            cluster: self.cluster,
+            node: claimed,
+            process: ProcessNumber(1 << 40),
+            shard: proto::ShardId::ONLY,
+        };
         frame::encode_hello(&mut hello, &me.initiate(self.node, ConnectionNumber(1)));
         match link.call(&hello)? {
             Message::Hello(hello) => link.deframer.end_handshake(hello.protocol, self.cluster),
