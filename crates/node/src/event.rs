@@ -3,7 +3,7 @@
 use crate::status::describe_refusal;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{BranchId, ClusterId, DriveId, ExportId, Geometry, MountId, NodeId, ProcessNumber, Ticket};
-use proto::{Epoch, Generation, VolumeId};
+use proto::{Epoch, Generation, ShardId, VolumeId};
 use serde::{Deserialize, Serialize};
 use store::event::Failure;
 use store::{IoId, IoOp, IoResult};
@@ -25,9 +25,13 @@ pub struct NodeParams {
     pub node: NodeId,
     /// Increases with every start. The daemon counts it in its state directory, while holding that directory's lock.
     pub process: ProcessNumber,
+    /// Which of the process's shards this is. There may be several only from [`FeatureLevel::SHARDS`] on.
+    ///
+    /// [`FeatureLevel::SHARDS`]: proto::compat::FeatureLevel::SHARDS
+    pub shard: ShardId,
     /// The kernel's boot id.
     pub boot_id: [u8; 16],
-    /// The seed for request ids, which are the node's only use of randomness.
+    /// The seed for request ids, which are the node's only use of randomness. Each shard needs its own.
     pub seed: u64,
     /// Creates the ciphers of encrypted volumes.
     pub new_cipher: proto::keys::NewCipher,
@@ -51,7 +55,7 @@ pub struct DriveParams {
     /// The kernel's sequence number for the disk, or 0 if unknown. It changes when the disk is unplugged or loses
     /// power, and then returns.
     pub disk_sequence: u64,
-    /// The I/O timeout and the discard policy.
+    /// The I/O timeout, the discard policy, and how writes become durable.
     pub settings: store::event::DeviceSettings,
 }
 
@@ -72,8 +76,20 @@ pub struct CacheSettings {
 /// An input to [`Node::handle`](crate::Node::handle).
 #[derive(Clone, Debug)]
 pub enum Event {
+    /// A drive that was added without a volatile cache has one now.
+    CacheEnabled {
+        /// The drive's handle.
+        handle: u32,
+    },
     /// Mounts a drive. [`Effect::DriveMounted`] or [`Effect::DriveFailed`] follows.
     AddDrive(DriveParams),
+    /// A drive must stop, because another slice of its device has failed or was removed from the cluster.
+    StopDrive {
+        /// The drive.
+        handle: u32,
+        /// The failure of the other slice.
+        failure: store::event::Failure,
+    },
     /// An [`Effect::Io`] has completed.
     Io {
         /// The drive.
@@ -106,6 +122,11 @@ pub enum Event {
         token: u64,
         /// metad's response, or `Unavailable` if none arrived in time.
         response: MetaResponse,
+    },
+    /// The [`Combiner`](crate::Combiner) needs this shard's part of a heartbeat.
+    HeartbeatWanted {
+        /// The token of the last part that it has received. If a later one is on its way, the event has no effect.
+        after: u64,
     },
     /// metad has pushed an update on the node's watch stream.
     Watch(WatchUpdate),
@@ -160,7 +181,8 @@ pub enum Event {
     /// All input of this event loop iteration has been delivered. The node submits its journal batches and sends its
     /// buffered network output.
     IterationEnd,
-    /// Closes the sessions cleanly, then the drives, then the links. [`Effect::Stopped`] follows.
+    /// Closes the sessions cleanly, then the drives, then the links. [`Effect::Stopped`] follows. All shards must get this
+    /// event, because each keeps its drives open until the sessions of its siblings have closed.
     Shutdown,
 }
 
@@ -251,6 +273,9 @@ pub enum ExportError {
     /// The volume is on hold, for the given reason.
     #[error("it is {0}")]
     Held(String),
+    /// The I/O layer must open the export again, on the shard with this index.
+    #[error("it was replaced repeatedly while it was being opened (last on shard {0}). Retry")]
+    OtherShard(u8),
 }
 
 impl ExportError {
@@ -288,7 +313,9 @@ pub enum Effect {
         link: LinkId,
         /// The peer.
         to: NodeId,
-        /// The peer's data-plane address, as `host:port`.
+        /// The index of the peer's shard. If `to` is this node, the link leads to a sibling and needs no authentication.
+        shard: u8,
+        /// The peer's data-plane address, as `host:port`. It is empty for a sibling.
         address: String,
     },
     /// Sends bytes on a link. After the handshake there is at most one per link and event loop iteration.

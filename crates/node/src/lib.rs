@@ -15,6 +15,13 @@
 //! After each call, the I/O layer drains [`Node::poll`] and carries out every [`Effect`]. The same inputs always
 //! produce the same effects.
 //!
+//! # Shards
+//!
+//! A process may run several `Node`s, its *shards*, which have the same node ID and share no state. Each drive is added
+//! to one of them, and each branch is attached by the one that [`proto::ShardId::owns`] it. A shard reaches the drives
+//! of its siblings as it reaches those of other nodes, through links. The I/O layer passes every watch update to all
+//! shards, and all their requests to metad through one [`Combiner`].
+//!
 //! # Design
 //!
 //! Each part owns its state, and `Node` routes messages between the parts.
@@ -27,6 +34,7 @@
 //! | `peer` | links to other nodes, their flow control, fair sharing, and read leases |
 //! | `read_cache` | blocks of sealed views that were read from other nodes |
 //! | `metad` | requests to metad, and heartbeats |
+//! | `combiner` | merging the heartbeats and measurements of several shards |
 //! | `outbox` | the queues for effects and for work between the parts |
 //!
 //! Start with [`event`] for the interface, then read `node/mod.rs` and `attachment/mod.rs`. The reasons for the
@@ -36,6 +44,7 @@
 
 mod attachment;
 mod bugs;
+mod combiner;
 pub mod event;
 mod metad;
 mod node;
@@ -47,6 +56,7 @@ mod status;
 mod token;
 
 pub use bugs::Bugs;
+pub use combiner::{Combined, Combiner};
 pub use event::{CacheSettings, Effect, Event, ExportError, ExportInfo, LinkId, NodeParams, ResumePoint};
 pub use node::Node;
 pub use read_cache::SHARED_VALUE_MAX;

@@ -113,6 +113,13 @@ impl MetadClient {
         self.heartbeat_at = now;
     }
 
+    /// Makes the next heartbeat due immediately, unless one has been sent since that with the token `after`.
+    pub fn on_heartbeat_wanted(&mut self, now: Time, after: u64) {
+        if self.last_heartbeat.is_none_or(|token| token <= after) {
+            self.heartbeat_at = now;
+        }
+    }
+
     /// Sends the heartbeat built by `heartbeat` if one is due. If the previous heartbeat is still unanswered, the
     /// leader counts as unreachable and a late response is ignored.
     pub fn send_heartbeat(

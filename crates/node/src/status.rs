@@ -92,6 +92,10 @@ pub struct JournalUsage {
     pub used_bytes: u64,
     /// The usable size in bytes.
     pub size_bytes: u64,
+    /// The bytes of replica data that the journal's entries have described since the mount.
+    pub data_bytes: u64,
+    /// Whether a completed journal write is durable without a flush.
+    pub write_through: bool,
 }
 
 /// The size and the counters of the read cache. The counters include blocks that are absent or zero.
@@ -163,6 +167,7 @@ pub fn describe_refusal(refusal: &MetaRefusal) -> String {
         MetaRefusal::UnknownNode => "this node is not registered with metad yet".into(),
         MetaRefusal::UnknownDrive => "the drive is not registered with metad".into(),
         MetaRefusal::Held { reason } => format!("the volume is {reason}"),
+        MetaRefusal::OtherShard { .. } => "the volume belongs to another shard of this node".into(),
         MetaRefusal::KeysNeeded { .. } => "the volume's keys have not arrived yet".into(),
         MetaRefusal::KeyUnavailable { reason } => format!("the volume's key is unavailable: {reason}"),
         MetaRefusal::Removed { .. } => "the drive was removed from the cluster".into(),

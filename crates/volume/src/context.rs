@@ -196,9 +196,23 @@ impl Context {
         let usable = chunk.replicas(chunk.intersection - excluded).filter(|r| self.is_readable(index, r));
         let best = usable.min_by_key(|replica| {
             let drive = &self.peers[replica.drive];
-            (drive.overdue, self.peers[drive.node].id != self.local_node, drive.reads)
+            (drive.overdue, self.peers[drive.node].id != self.local_node, drive.reads.in_flight())
         });
         best.map(|replica| replica.slot)
+    }
+
+    /// Like [`choose_readable`](Self::choose_readable), but avoids a drive with a queue if another is clearly faster.
+    pub fn choose_for_data(&self, index: ChunkIndex, excluded: SlotSet) -> Option<Slot> {
+        let (chunk, preferred) = (&self.members[index], self.choose_readable(index, excluded)?);
+        let Some(to_beat) = self.peers[chunk[preferred].drive].reads.latency_to_beat(self.now) else {
+            return Some(preferred);
+        };
+        let usable = chunk.replicas(chunk.intersection - excluded).filter(|r| self.is_readable(index, r));
+        let expected = usable.filter(|replica| !self.peers[replica.drive].overdue).filter_map(|replica| {
+            Some((self.peers[replica.drive].reads.expected_latency(self.now)?, replica.slot))
+        });
+        let faster = expected.filter(|(latency, _)| *latency < to_beat).min_by_key(|(latency, _)| *latency);
+        Some(faster.map_or(preferred, |(_, slot)| slot))
     }
 
     /// Whether the chunk's membership is decided and all these replicas are reachable and not in doubt.
@@ -211,7 +225,7 @@ impl Context {
     /// open, because it does not know the epochs stored on the others.
     pub fn lease_until(&self, drive: DriveIx, leases: &dyn Leases) -> Time {
         let drive = &self.peers[drive];
-        if drive.open { leases.until(self.peers[drive.node].id, self.branch) } else { Time::ZERO }
+        if drive.open { leases.until(self.peers[drive.node].id, drive.id, self.branch) } else { Time::ZERO }
     }
 
     pub fn holds_lease(&self, drive: DriveIx, leases: &dyn Leases) -> bool {

@@ -12,12 +12,12 @@ use std::collections::BTreeSet;
 /// Access to the read leases that the local node holds from other nodes
 /// (`docs/internals/consistency.md#reads-and-leases`).
 pub trait Leases {
-    /// The time until which `node` will not let a newer session write `branch`, or `Time::ZERO` if no lease
+    /// The time until which `node` will not let a newer session write `branch` on `drive`, or `Time::ZERO` if no lease
     /// is held.
     ///
     /// The result already includes the holder's safety margin: it is 2.7 s after the lease was requested. For
-    /// the local node it is `Time::NEVER`, as long as that node serves the branch under this session's epoch.
-    fn until(&self, node: NodeId, branch: BranchId) -> Time;
+    /// a drive of the local shard it is `Time::NEVER`, as long as that shard serves the branch under this session's epoch.
+    fn until(&self, node: NodeId, drive: DriveId, branch: BranchId) -> Time;
 }
 
 /// An input to a session.

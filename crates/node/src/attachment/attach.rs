@@ -14,7 +14,7 @@ use crate::metad::{Purpose, RESEND_INTERVAL, RETRY_INTERVAL};
 use crate::status::{PendingAttachment, describe_refusal};
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, VolumeRef};
 use proto::limits::DISCONNECT_NOTICE_DELAY;
-use proto::{Epoch, NodeId, RequestId, Span, Time};
+use proto::{BranchId, Epoch, NodeId, RequestId, ShardId, Span, Time};
 
 /// The retry interval while a live session on another node may be closing, because its last client has just
 /// disconnected.
@@ -150,6 +150,7 @@ impl Attaching {
             | MetaRefusal::Shrinking { .. }
             | MetaRefusal::UnknownNode
             | MetaRefusal::KeysNeeded { .. }
+            | MetaRefusal::OtherShard { .. }
             | MetaRefusal::Frozen => AfterRefusal::Retry,
             // The epoch granted to this request ended before the response arrived. A new request gets either a new
             // epoch or the real reason.
@@ -188,6 +189,7 @@ impl Attachment {
                 force: attaching.force && resume_epoch.is_some(),
                 resume_epoch,
                 keys: Some(self.keys.ring.held()).filter(|keys| !keys.is_empty()),
+                shard: Some(cx.params.shard).filter(|shard| shard.count > 1),
             }
         };
         // Earlier copies stay outstanding, and the first response to arrive is used.
@@ -216,6 +218,19 @@ impl Attachment {
     }
 }
 
+/// Returns the branch to which metad has resolved the name in an attach request or snapshot lookup.
+///
+/// metad checks the shard before it commits an attach, but the name may pass to another volume in between.
+fn branch_of(response: &MetaResponse) -> Option<BranchId> {
+    match response {
+        MetaResponse::Refused(MetaRefusal::OtherShard { branch }) => Some(*branch),
+        MetaResponse::Attached(attached) => Some(attached.branch),
+        MetaResponse::RemoteSession(session) => Some(session.branch),
+        MetaResponse::Snapshot(snapshot) => snapshot.levels.first().map(|level| level.branch),
+        _ => None,
+    }
+}
+
 impl Attachments {
     /// Handles metad's response to an attach request or snapshot lookup.
     pub fn on_attach_response(
@@ -237,6 +252,14 @@ impl Attachments {
             return;
         }
         (attaching.token, attaching.send_at) = (None, cx.now + RETRY_INTERVAL);
+        // A resuming client is on the shard of the branch that it knows. If its name denotes another one, it is broken.
+        let is_new = !self.all[&id].has_continuing_exports();
+        if let Some(branch) = branch_of(&response).filter(|branch| is_new && !cx.params.shard.owns(*branch)) {
+            let error = ExportError::OtherShard(ShardId::index_of(branch, cx.params.shard.count));
+            self.release_unused_epoch(cx, &response);
+            self.refuse_exports(cx, id, Time::NEVER, &error);
+            return self.remove(cx, id);
+        }
         let needed = match &response {
             MetaResponse::Refused(MetaRefusal::KeysNeeded { keys }) => Some(keys),
             // These can lack keys if the name has passed to another volume since metad checked them.

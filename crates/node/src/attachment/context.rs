@@ -41,7 +41,10 @@ impl Context<'_> {
     pub(super) fn complete(&mut self, request: &PendingRequest, result: Result<GuestReply, GuestError>) {
         let ticket = request.ticket;
         match request.requester {
-            Requester::Export(export) => self.outbox.emit(Effect::Complete { export, ticket, result }),
+            Requester::Export(export) => {
+                self.resyncs.on_guest_completion(self.now);
+                self.outbox.emit(Effect::Complete { export, ticket, result });
+            }
             Requester::Verification(id) => {
                 self.verifications.on_range_done(id, result, self.metad, self.outbox)
             }

@@ -11,7 +11,7 @@ use crate::event::{Effect, ExportError, ExportInfo, ResumePoint};
 use crate::outbox::Outbox;
 use proto::control::{SessionKind, VolumeRef};
 use proto::limits::EXPORT_OPEN_TIMEOUT;
-use proto::{BranchId, Epoch, ExportId, Geometry, Ticket, Time};
+use proto::{BranchId, Epoch, ExportId, Geometry, ShardId, Ticket, Time};
 use std::collections::{BTreeMap, VecDeque};
 use volume::{GuestError, GuestOp, GuestReply, GuestRequest, ReaderEvent};
 
@@ -211,6 +211,12 @@ impl Attachments {
         }
         let id = match resumes {
             Some(ResumePoint::Fenced) => return self.break_exports(cx, vec![export], VecDeque::new()),
+            Some(ResumePoint::Volume { branch, .. } | ResumePoint::Snapshot { branch, .. })
+                if !cx.params.shard.owns(branch) =>
+            {
+                let error = ExportError::OtherShard(ShardId::index_of(branch, cx.params.shard.count));
+                return cx.outbox.emit(Effect::ExportRefused { export, error });
+            }
             // Snapshot attachments are not shared, because the name may refer to a different snapshot by now.
             _ if volume.contains('@') => self.create(cx, VolumeRef::Name(volume), SessionKind::Guest),
             Some(ResumePoint::Volume { branch, epoch }) => self.find_or_resume(cx, volume, (branch, epoch)),

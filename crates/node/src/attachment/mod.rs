@@ -20,7 +20,7 @@
 //!
 //! # Invariants
 //!
-//! - A branch has at most one session on this node.
+//! - A branch has at most one session on this node, and only on the shard that owns it.
 //! - Every guest request is completed exactly once.
 //! - An open export never silently continues on a volume that another guest has written, or that has lost writes.
 //!   It is *broken* instead: all its requests fail until its clients disconnect. The same holds for an export

@@ -67,12 +67,13 @@ impl LocalSession {
         }
     }
 
-    /// Gives the session a new connection to its own node, from which it learns the current local drives.
+    /// Gives the session a new connection to its own node, from which it learns the current drives of all shards.
     fn reconnect_locally(&mut self, cx: &mut Context) {
         cx.close_source(self.source);
         self.source = cx.endpoints.open(Endpoint::Attachment(self.attachment, self.instance));
         let (node, process) = (cx.params.node, cx.params.process);
-        let (connection, drives) = (cx.links.next_connection(), cx.drives.hellos());
+        let (connection, mut drives) = (cx.links.next_connection(), cx.drives.hellos());
+        drives.extend(cx.links.handshake_with(node).into_iter().flat_map(|siblings| siblings.drives));
         self.send(cx.outbox, volume::Event::Connected { node, connection, process, drives });
     }
 
@@ -534,7 +535,8 @@ impl Attachments {
                 if local.branch == frame.branch && matches!(frame.reply, Reply::FenceReport(_) | Reply::Done)
                 {
                     // The replica has accepted the session's epoch, so its node can grant a lease.
-                    outbox.needs_maintenance |= leases.track(now, node, local.branch, local.epoch);
+                    outbox.needs_maintenance |=
+                        leases.track(now, (node, frame.drive), local.branch, local.epoch);
                 }
                 local.send(outbox, volume::Event::Reply { node, frame });
             }
@@ -570,6 +572,16 @@ impl Attachments {
             .values_mut()
             .filter_map(Attachment::session_mut)
             .for_each(|local| local.reconnect_locally(cx));
+    }
+
+    /// Makes all sessions and snapshot readers give up on their requests to the other shards.
+    pub fn on_siblings_lost(&mut self, cx: &mut Context) {
+        self.on_drives_changed(cx);
+        let node = cx.params.node;
+        for snapshot in self.snapshots() {
+            snapshot.send(cx.outbox, ReaderEvent::Disconnected { node });
+            snapshot.send(cx.outbox, ReaderEvent::Connected { node });
+        }
     }
 
     /// Starts a verification if `branch` has a session on this node, and reports its state if it is known.

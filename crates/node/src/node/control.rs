@@ -18,6 +18,7 @@ impl Node {
             sessions: self.attachments.heartbeat_statuses(&self.verifications),
             stalls: self.attachments.stalls(now),
             state_dir: None,
+            rebuild_cost: self.resyncs.cost_to_guests(now),
         });
     }
 
@@ -58,7 +59,22 @@ impl Node {
         }
     }
 
+    /// Returns whether another shard must act on an update. The updates for sessions need no check, because a shard
+    /// ignores them unless it has the session.
+    fn is_for_sibling(&self, update: &WatchUpdate) -> bool {
+        match update {
+            WatchUpdate::SessionCreated(attached) => !self.params.shard.owns(attached.branch),
+            WatchUpdate::Delete { drive, .. } | WatchUpdate::Retention { drive, .. } => {
+                self.links.is_on_sibling(*drive)
+            }
+            _ => false,
+        }
+    }
+
     pub(super) fn on_watch_update(&mut self, now: Time, update: WatchUpdate) {
+        if self.is_for_sibling(&update) {
+            return;
+        }
         let Node { attachments, drives, outbox, .. } = self;
         let me = self.params.node;
         match update {
@@ -69,7 +85,10 @@ impl Node {
             // The I/O layer throttles requests before they reach the node.
             WatchUpdate::Limits(_) => {}
 
-            WatchUpdate::Assigned(branches) => attachments.set_assignments(now, &branches),
+            WatchUpdate::Assigned(mut branches) => {
+                branches.retain(|branch| self.params.shard.owns(*branch));
+                attachments.set_assignments(now, &branches);
+            }
             WatchUpdate::SessionCreated(attached) => {
                 self.with_attachments(now, |attachments, cx| attachments.on_session_created(cx, *attached));
             }
@@ -104,6 +123,7 @@ impl Node {
             WatchUpdate::Retention { drive, lists } => drives.set_retention(drive, lists, outbox),
             WatchUpdate::Scrub { period } => drives.set_scrub_period(period, outbox),
             WatchUpdate::FullThreshold { percent } => drives.set_full_percent(percent, outbox),
+            WatchUpdate::RebuildSchedule(schedule) => self.resyncs.set_schedule(now, schedule),
             WatchUpdate::Measure(request) => self.usage_scans.enqueue(request),
             WatchUpdate::ReportInventory { drives: ids, min_epoch } => {
                 for id in ids {

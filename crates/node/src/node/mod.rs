@@ -23,6 +23,7 @@ use crate::replica::{CorruptionReporter, Drives, Resyncs, UsageScans};
 use crate::status::{CacheStats, DriveView, LeaseStatus, LinkStatus, PendingAttachment};
 use proto::control::{DriveStatus, SessionStatus};
 use proto::handshake::Identity;
+use proto::limits::READER_EPOCH;
 use proto::message::{RequestFrame, ResyncAttempt};
 use proto::{BranchId, DriveId, ExportId, NodeId, RequestId, Span, Time};
 use shutdown::Shutdown;
@@ -35,7 +36,7 @@ const MOUNT_WAIT: Span = Span::secs(1);
 /// indicates an infinite loop, and a crash is then better than a hang, both in production and in the simulator.
 const TASKS_MAX: u32 = 1 << 24;
 
-/// The data plane of one blockd process. See the [crate documentation](crate) for how to drive it.
+/// The data plane of one shard of a blockd process. See the [crate documentation](crate) for how to drive it.
 pub struct Node {
     params: NodeParams,
     outbox: Outbox,
@@ -61,7 +62,8 @@ pub struct Node {
 impl Node {
     /// Creates a node without drives or peers.
     pub fn new(params: NodeParams, now: Time) -> Node {
-        let identity = Identity { cluster: params.cluster, node: params.node, process: params.process };
+        let NodeParams { cluster, node, process, shard, .. } = params;
+        let identity = Identity { cluster, node, process, shard };
         Node {
             outbox: Outbox::default(),
             metad: MetadClient::new(params.seed),
@@ -116,6 +118,12 @@ impl Node {
                 let index = self.drives.add(now, &self.params, params, &mut self.outbox);
                 self.drain_store(now, index);
             }
+            Event::StopDrive { handle, failure } => self.drives.stop(now, handle, failure, &mut self.outbox),
+            Event::CacheEnabled { handle } => {
+                if let Some(drive) = self.drives.with_handle(handle) {
+                    drive.send(&mut self.outbox, store::Event::CacheEnabled);
+                }
+            }
             Event::Io { handle, io, result } => {
                 if let Some(drive) = self.drives.with_handle(handle) {
                     drive.send(&mut self.outbox, store::Event::Io { io, result });
@@ -124,10 +132,11 @@ impl Node {
             Event::Accepted { link, peer } => self.links.on_accepted(now, link, peer),
             Event::Dialled { link } => self.links.on_dialled(now, link, &mut self.outbox.effects),
             Event::LinkClosed { link } => {
-                let closed = self.links.on_closed(now, link);
+                let closed = self.links.on_closed(now, link, &mut self.outbox.effects);
                 self.on_link_closed(now, closed);
             }
             Event::Meta { token, response } => self.on_metad_response(now, token, response),
+            Event::HeartbeatWanted { after } => self.metad.on_heartbeat_wanted(now, after),
             Event::Watch(update) => self.on_watch_update(now, update),
             Event::OpenExport { export, volume } => {
                 self.with_attachments(now, |attachments, cx| attachments.open_export(cx, export, volume));
@@ -139,6 +148,7 @@ impl Node {
                 self.with_attachments(now, |attachments, cx| attachments.close_export(cx, export));
             }
             Event::Guest { export, request } => {
+                self.resyncs.on_guest_request(now);
                 self.with_attachments(now, |attachments, cx| {
                     attachments.on_guest_request(cx, export, request)
                 });
@@ -352,7 +362,7 @@ impl Node {
         }
     }
 
-    /// Sends a request of a session or reader to the replica on `node`. A local replica is called directly.
+    /// Sends a request of a session or reader to the replica on `node`. A replica on this shard is called directly.
     fn send_request(
         &mut self,
         now: Time,
@@ -365,9 +375,12 @@ impl Node {
         if self.fair_share.observe(now, Origin::Local(instance), &frame) {
             self.fair_share.restrict(now, frame.scope.branch);
         }
-        if node == self.params.node {
+        let is_local = node == self.params.node;
+        // Readers consider their own node to be always connected, so they need a refusal while a sibling is not.
+        let is_cut_off = || frame.scope.epoch == READER_EPOCH && !self.links.reaches_siblings();
+        if is_local && (!self.links.is_on_sibling(frame.scope.drive) || is_cut_off()) {
             self.serve(now, source, node, frame);
-        } else if self.read_cache.accepts(&frame) {
+        } else if !is_local && self.read_cache.accepts(&frame) {
             self.read_cache.read(now, node, frame);
             self.drain_read_cache(now);
         } else {

@@ -1,6 +1,7 @@
 //! Routes input from links, completes handshakes, and passes replies from replicas to their requesters.
 
 use super::Node;
+use crate::attachment::Attachments;
 use crate::event::{LinkId, Notice};
 use crate::outbox::Task;
 use crate::peer::{ClosedLink, Endpoint, Incoming, NotGranted};
@@ -18,21 +19,20 @@ impl Node {
         while let Some(incoming) = self.links.decode(now, link, &mut bytes, self.shutdown.is_some()) {
             self.outbox.needs_maintenance |= matches!(
                 incoming,
-                Incoming::Hello | Incoming::Connected(_) | Incoming::Refused { was_up: false, .. }
+                Incoming::Hello
+                    | Incoming::Connecting
+                    | Incoming::Connected(_)
+                    | Incoming::Refused { was_up: false, .. }
             );
             match incoming {
                 Incoming::Request { source, peer, frame } => self.serve(now, source, peer, frame),
                 Incoming::Reply { peer, frame } => self.on_reply(now, peer, frame),
                 Incoming::Receipt { peer, delay } => self.on_receipt(now, link, peer, delay),
-                Incoming::Handled => {}
+                Incoming::Handled | Incoming::Connecting => {}
                 #[cfg(feature = "next-version")]
                 Incoming::NextVersion { node } => self.outbox.notice(Notice::NextVersion { node }),
                 Incoming::Hello => self.answer_handshakes(now),
-                Incoming::Connected(handshake) => {
-                    self.leases.on_outgoing_link_up(now, handshake.peer);
-                    self.outbox.notice(Notice::LinkUp { node: handshake.peer });
-                    self.attachments.on_link_up(&mut self.outbox, handshake);
-                }
+                Incoming::Connected(node) => self.on_connected(now, node),
                 Incoming::Refused { node, refusal, notify_peer: true, .. } => {
                     self.refuse_link(now, link, node, refusal)
                 }
@@ -48,6 +48,17 @@ impl Node {
             self.run_tasks(now);
         }
         self.finish_input(now);
+    }
+
+    /// Notifies the parts that all outgoing links to `node` are up.
+    fn on_connected(&mut self, now: Time, node: NodeId) {
+        self.leases.on_outgoing_link_up(now, &self.links, node);
+        if node == self.params.node {
+            self.with_attachments(now, Attachments::on_drives_changed);
+        } else if let Some(handshake) = self.links.handshake_with(node) {
+            self.outbox.notice(Notice::LinkUp { node });
+            self.attachments.on_link_up(&mut self.outbox, handshake);
+        }
     }
 
     /// Fills the window of an outgoing link again.
@@ -73,8 +84,8 @@ impl Node {
                 self.refuse_link(now, link, None, Refusal::OldConnection);
                 continue;
             }
-            // Close the older connection first, so that its pending requests are dropped before any new one arrives.
-            if let Some(older) = self.links.superseded_by(link) {
+            // Close the older connections first, so that their pending requests are dropped before any new one arrives.
+            for older in self.links.superseded_by(link) {
                 self.close_link(now, older);
             }
             let source = self.endpoints.open(Endpoint::Link(link));
@@ -100,10 +111,14 @@ impl Node {
         let Some(ClosedLink { peer, dialled, source }) = closed else { return };
         if dialled {
             self.leases.on_outgoing_link_down(peer);
-            self.attachments.on_link_down(&mut self.outbox, peer);
-            self.read_cache.on_link_down(peer);
             self.resyncs.on_source_lost(peer);
-            self.outbox.notice(Notice::LinkDown { node: peer });
+            if peer == self.params.node {
+                self.with_attachments(now, Attachments::on_siblings_lost);
+            } else {
+                self.attachments.on_link_down(&mut self.outbox, peer);
+                self.read_cache.on_link_down(peer);
+                self.outbox.notice(Notice::LinkDown { node: peer });
+            }
         }
         if let Some(source) = source {
             self.with_attachments(now, |_, cx| cx.close_source(source));
@@ -147,11 +162,13 @@ impl Node {
                     self.resyncs.on_reply(now, frame.token, reply);
                 }
             }
+            // The drive has completed one session's flush request without a flush.
+            Reply::FlushBegun { .. } | Reply::FlushDone { .. } if frame.branch != BranchId(0) => {
+                let (branch, event) = (frame.branch, volume::Event::Reply { node, frame });
+                self.attachments.send_to_branch(&mut self.outbox, branch, event);
+            }
             // These concern a whole drive, and therefore every session.
             Reply::FlushBegun { .. } | Reply::FlushDone { .. } | Reply::DriveState { .. } => {
-                if let Reply::DriveState { drive, failed, in_doubt } = &frame.reply {
-                    self.links.on_peer_drive_state(node, *drive, *failed, in_doubt);
-                }
                 self.attachments.broadcast(&mut self.outbox, &volume::Event::Reply { node, frame });
             }
             // One frame can acknowledge the writes of several sessions.

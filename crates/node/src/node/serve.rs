@@ -6,6 +6,7 @@
 
 use super::Node;
 use crate::event::{Effect, Notice};
+use crate::outbox::Task;
 use crate::peer::{Endpoint, Endpoints, Fence, Origin};
 use crate::replica::{DriveIndex, ResyncOutput};
 use proto::compat::FeatureLevel;
@@ -70,8 +71,8 @@ impl Node {
             }
             Request::Write { .. } | Request::Read { source_process: None, .. } => {
                 self.resyncs.on_guest_io(now);
-                if node != self.params.node
-                    && self.fair_share.observe(now, Origin::Peer(node), &frame)
+                if (node != self.params.node || self.is_sibling(source))
+                    && self.fair_share.observe(now, Origin::Peer(source), &frame)
                     && self.links.level() >= FeatureLevel::PROVISIONING
                 {
                     self.reply(now, source, 0, scope, Reply::Busy);
@@ -85,6 +86,11 @@ impl Node {
             }
             _ => self.submit_to_store(now, source, frame),
         }
+    }
+
+    /// Returns whether a request from this node has come from another shard.
+    fn is_sibling(&self, source: Source) -> bool {
+        self.params.shard.count > 1 && matches!(self.endpoints.get(source), Some(Endpoint::Link(_)))
     }
 
     /// Serves the reads that their links have held back and now have room for.
@@ -149,9 +155,23 @@ impl Node {
     }
 
     /// Delivers a reply to `source`, or drops it if the source has closed.
-    pub(super) fn deliver(&mut self, now: Time, source: Source, frame: ReplyFrame) {
+    pub(super) fn deliver(&mut self, now: Time, source: Source, mut frame: ReplyFrame) {
         match self.endpoints.get(source) {
-            Some(Endpoint::Link(link)) => self.links.reply(now, link, frame),
+            Some(Endpoint::Link(link)) => {
+                if let Reply::Acks(acks) = &mut frame.reply
+                    && self.links.level() < FeatureLevel::SHARDS
+                {
+                    acks.iter_mut().for_each(|ack| ack.durable = false);
+                }
+                self.links.reply(now, link, frame);
+            }
+            // Each local session is a source of its own, and so gets its own copy of these broadcasts.
+            Some(Endpoint::Attachment(id, instance))
+                if matches!(frame.reply, Reply::FlushBegun { .. } | Reply::FlushDone { .. }) =>
+            {
+                let event = volume::Event::Reply { node: self.params.node, frame };
+                self.outbox.defer(Task::Session(id, instance, event));
+            }
             Some(Endpoint::Attachment(id, instance))
                 if self.attachments.instance_of(id) == Some(instance) =>
             {
@@ -165,7 +185,9 @@ impl Node {
     pub(super) fn route_resync_output(&mut self, now: Time, output: ResyncOutput) {
         let me = self.params.node;
         match output {
-            ResyncOutput::Source { node, frame } if node != me => {
+            ResyncOutput::Source { node, frame }
+                if node != me || self.links.is_on_sibling(frame.scope.drive) =>
+            {
                 if !self.links.request(now, node, frame) {
                     self.resyncs.on_source_lost(node);
                 }
@@ -221,8 +243,9 @@ impl Node {
         if !self.drives.on_mounted(now, index, mount, &mut self.leases, &mut self.outbox) {
             return;
         }
-        // Sessions learn a node's drives only from the handshake, so all of them have to reconnect.
-        for link in self.links.incoming() {
+        // Sessions learn a node's drives only from the handshake, so all of them have to reconnect. For
+        // the local ones, that is a real reconnect only if the links to the siblings are replaced too.
+        for link in self.links.incoming().into_iter().chain(self.links.link_to_siblings()) {
             self.close_link(now, link);
         }
         self.with_attachments(now, |attachments, cx| attachments.on_drives_changed(cx));

@@ -1,6 +1,8 @@
 //! The shutdown sequence: first the sessions close, then the drives, then the links.
 //!
-//! Sessions need the drives and links in order to drain, flush, return their leases and detach cleanly.
+//! Sessions need the drives and links in order to drain, flush, return their leases and detach cleanly. That
+//! includes the drives of the other shards. A shard signals that its sessions have closed by closing its links to its
+//! siblings, and it keeps its drives open until they have all done the same.
 
 use super::Node;
 use crate::attachment::Attachments;
@@ -15,13 +17,17 @@ const SESSION_CLOSE_TIMEOUT: Span = Span::secs(8);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Shutdown {
     ClosingSessions { deadline: Time },
+    AwaitingSiblings { deadline: Time },
     ClosingDrives,
     Stopped,
 }
 
 impl Shutdown {
     pub fn deadline(self) -> Time {
-        if let Shutdown::ClosingSessions { deadline } = self { deadline } else { Time::NEVER }
+        match self {
+            Shutdown::ClosingSessions { deadline } | Shutdown::AwaitingSiblings { deadline } => deadline,
+            Shutdown::ClosingDrives | Shutdown::Stopped => Time::NEVER,
+        }
     }
 }
 
@@ -39,6 +45,16 @@ impl Node {
             && (self.attachments.is_empty() || deadline <= now)
         {
             self.with_attachments(now, Attachments::abandon_all);
+            self.shutdown = Some(Shutdown::AwaitingSiblings { deadline });
+            self.links.leave_siblings();
+            if let Some(link) = self.links.link_to_siblings() {
+                self.links.send_all(&mut self.outbox.effects);
+                self.close_link(now, link);
+            }
+        }
+        if let Some(Shutdown::AwaitingSiblings { deadline }) = self.shutdown
+            && (!self.links.serves_siblings() || deadline <= now)
+        {
             self.shutdown = Some(Shutdown::ClosingDrives);
             self.drives.all_mounted().for_each(|drive| drive.send(&mut self.outbox, store::Event::Close));
             self.run_tasks(now);

@@ -13,7 +13,8 @@
 
 use crate::attachment::Instance;
 use proto::message::{Request, RequestFrame};
-use proto::{BranchId, Map, NodeId, RecordKind, Span, Time};
+use proto::{BranchId, Map, RecordKind, Span, Time};
+use store::Source;
 
 /// A read or write of at most this many blocks is small. This covers the pages of common databases.
 const SMALL_BLOCKS_MAX: u32 = 4;
@@ -29,13 +30,13 @@ const RESTRICTED_FOR: Span = Span::millis(150);
 /// The sender of a request.
 ///
 /// A branch would not identify the volume, because a clone also reads from the branches of its parents. The sessions
-/// of another node need not be distinguished, because that node detects the contention between them itself.
+/// of another shard need not be distinguished, because that shard detects the contention between them itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Origin {
     /// A session or snapshot reader on this node.
     Local(Instance),
-    /// Any session or snapshot reader on another node.
-    Peer(NodeId),
+    /// Any session or snapshot reader behind this incoming link.
+    Peer(Source),
 }
 
 #[derive(Default)]

@@ -26,8 +26,8 @@ use store::Source;
 /// The side of the connection that this node is on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Role {
-    /// This node dialled. It sends requests and receives replies.
-    Dialler { to: NodeId, connection: ConnectionNumber },
+    /// This node dialled one shard of `to`. It sends requests and receives replies.
+    Dialler { to: NodeId, shard: u8, connection: ConnectionNumber },
     /// The peer dialled, and has authenticated itself as `from`. This node receives requests and sends replies.
     Acceptor { from: NodeId },
 }
@@ -99,6 +99,21 @@ impl Link {
         matches!(self.phase, Phase::Up(_))
     }
 
+    /// Returns the result of the handshake once the peer's `Hello` has arrived.
+    pub fn negotiated(&self) -> Option<&Negotiated> {
+        if let Phase::Up(agreed) | Phase::AwaitingDrives(agreed) = &self.phase { Some(agreed) } else { None }
+    }
+
+    /// Updates the drive list from the peer's handshake, so that sessions started later see the drive's current state.
+    pub fn on_drive_state(&mut self, drive: DriveId, failed: bool, in_doubt: &[BranchId]) {
+        if let Phase::Up(agreed) = &mut self.phase
+            && let Some(hello) = agreed.drives.iter_mut().find(|hello| hello.drive == drive)
+        {
+            (hello.failed, hello.serving) = (failed, !failed);
+            hello.in_doubt = in_doubt.to_vec();
+        }
+    }
+
     /// Returns when the link will have sent nothing for `idle`. Only established outgoing links send pings.
     pub fn ping_at(&self, idle: Span) -> Time {
         if self.is_up() && matches!(self.role, Role::Dialler { .. }) {
@@ -137,6 +152,11 @@ impl Link {
     /// Returns whether the link takes a share of the node's window.
     pub fn is_busy(&self) -> bool {
         self.window.awaits_receipt()
+    }
+
+    /// Returns whether any request waits for the window.
+    pub fn is_backlogged(&self) -> bool {
+        !self.requests.is_empty()
     }
 
     /// Returns whether the session of `branch` may start another write.
@@ -262,6 +282,7 @@ mod tests {
             chunk: ChunkIndex(0),
             new_extents: 0,
             service_micros: 0,
+            durable: false,
         };
         ReplyFrame { token: 0, branch: BranchId(1), drive: DriveId(drive), reply: Reply::Acks(vec![ack]) }
     }

@@ -5,12 +5,16 @@
 //! module assigns connection numbers, and divides the node's send window among the busy links. The handshake and
 //! flow control are specified in `docs/internals/protocol.md`.
 //!
+//! The outgoing links to the shards of one node form a [`Bundle`]. If this process has several shards, its own node is a
+//! peer too. Links to siblings cannot be cut, so they have neither pings nor timeouts once they are up.
+//!
 //! # Invariants
 //!
-//! - At most one link per peer and direction is up, and it is the newest. Otherwise a write delayed on an old
+//! - At most one link per shard of a peer and direction is up, and it is the newest. Otherwise a write delayed on an old
 //!   connection could overwrite one sent later on the new connection.
 //! - Once a link has been removed, any further input that the I/O layer reports for it is ignored.
 
+use super::bundle::Bundle;
 use super::link::{Link, Phase, Role};
 use super::window;
 use crate::bugs::SeededBugs;
@@ -20,7 +24,7 @@ use proto::control::NodeSummary;
 use proto::deframer::Message;
 use proto::frame::{self, FrameError};
 use proto::handshake::{Identity, Negotiated};
-use proto::message::{DriveHello, ReplyFrame, Request, RequestFrame, Scope};
+use proto::message::{DriveHello, Reply, ReplyFrame, Request, RequestFrame, Scope};
 use proto::{BranchId, ConnectionNumber, DriveId, Map, NodeId, ProcessNumber, Refusal, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
 use store::Source;
@@ -45,15 +49,32 @@ struct Peer {
     address: String,
     /// Whether the peer is in metad's node table. Unlisted peers are not dialled.
     listed: bool,
-    dialled: Option<LinkId>,
-    accepted: Option<LinkId>,
-    /// The process and connection number of the newest valid `Hello` from this peer.
-    newest: (ProcessNumber, ConnectionNumber),
+    outgoing: Bundle,
+    /// The incoming link from each of the peer's shards.
+    accepted: BTreeMap<u8, LinkId>,
+    /// The newest process that has sent a valid `Hello`, and the newest connection number from each of its shards.
+    process: ProcessNumber,
+    newest: BTreeMap<u8, ConnectionNumber>,
     backoff: Span,
     dial_at: Time,
 }
 
-/// Describes an established link that has closed.
+impl Peer {
+    fn new(outgoing: Bundle) -> Peer {
+        Peer {
+            address: String::new(),
+            listed: false,
+            outgoing,
+            accepted: BTreeMap::new(),
+            process: ProcessNumber(0),
+            newest: BTreeMap::new(),
+            backoff: BACKOFF_MIN,
+            dial_at: Time::ZERO,
+        }
+    }
+}
+
+/// Describes an established incoming link or outgoing bundle that has closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ClosedLink {
     pub peer: NodeId,
@@ -79,8 +100,10 @@ pub(crate) enum Incoming {
     NextVersion { node: Option<NodeId> },
     /// A valid `Hello` on an incoming link, which is now a pending handshake.
     Hello,
-    /// An outgoing link has come up.
-    Connected(Negotiated),
+    /// An outgoing link has come up, but its bundle has not. Further links may be due for dialling.
+    Connecting,
+    /// All outgoing links to this node have come up.
+    Connected(NodeId),
     /// One side has refused the connection. The caller must close the link, after sending `refusal` if
     /// `notify_peer` is set.
     Refused { node: Option<NodeId>, refusal: Refusal, notify_peer: bool, was_up: bool },
@@ -105,21 +128,25 @@ pub(crate) struct Links {
     dirty: Vec<LinkId>,
     /// The number of links that share the node's window.
     busy: usize,
+    /// The number of links on which requests wait for the window.
+    backlogged: usize,
 }
 
 impl Links {
     pub fn new(me: Identity, bugs: SeededBugs) -> Links {
+        let siblings = || (me.node, Peer { listed: true, ..Peer::new(Bundle::new(Some(me.shard))) });
         Links {
             me,
             level: SUPPORTED.min,
             bugs,
-            peers: BTreeMap::new(),
+            peers: (me.shard.count > 1).then(siblings).into_iter().collect(),
             links: Map::default(),
             next_link: 1,
             next_connection: 1,
             spare: Vec::new(),
             dirty: Vec::new(),
             busy: 0,
+            backlogged: 0,
         }
     }
     #[cfg(feature = "bugs")]
@@ -140,10 +167,8 @@ impl Links {
     }
     /// Applies metad's node table. A peer whose address has changed is redialled without backoff.
     pub fn set_nodes(&mut self, now: Time, nodes: &[NodeSummary]) {
-        for peer in self.peers.values_mut() {
-            peer.listed = false;
-        }
         let me = self.me.node;
+        self.peers.iter_mut().for_each(|(node, peer)| peer.listed &= *node == me);
         for n in nodes.iter().filter(|n| n.node != me) {
             let peer = self.peer(n.node);
             if peer.address != n.address {
@@ -154,15 +179,7 @@ impl Links {
         }
     }
     fn peer(&mut self, node: NodeId) -> &mut Peer {
-        self.peers.entry(node).or_insert(Peer {
-            address: String::new(),
-            listed: false,
-            dialled: None,
-            accepted: None,
-            newest: (ProcessNumber(0), ConnectionNumber(0)),
-            backoff: BACKOFF_MIN,
-            dial_at: Time::ZERO,
-        })
+        self.peers.entry(node).or_insert_with(|| Peer::new(Bundle::new(None)))
     }
     /// Records that bytes have arrived on a link, which resets its timeouts.
     pub fn on_bytes_received(&mut self, now: Time, id: LinkId) {
@@ -208,7 +225,15 @@ impl Links {
                 }
             }
             (Message::Reply(frame), Role::Dialler { to, .. }) if was_up => {
-                Incoming::Reply { peer: to, frame }
+                if let Reply::DriveState { drive, failed, in_doubt } = &frame.reply {
+                    link.on_drive_state(*drive, *failed, in_doubt);
+                }
+                // Sessions hear nothing from a node before they learn that it is connected.
+                if self.bundle(to).is_some() {
+                    Incoming::Reply { peer: to, frame }
+                } else {
+                    Incoming::Handled
+                }
             }
             (Message::Hello(hello), Role::Acceptor { from }) if awaits_hello => {
                 let result = match self.me.accept(&hello) {
@@ -218,63 +243,95 @@ impl Links {
                 };
                 result.map_or_else(|refusal| failed(Some(from), refusal, true), |()| Incoming::Hello)
             }
-            (Message::Hello(hello), Role::Dialler { to, connection }) if awaits_hello => {
-                match self.me.finish(to, connection, &hello) {
-                    Ok(agreed) => {
-                        self.on_hello_response(now, id, agreed.clone());
-                        Incoming::Connected(agreed)
-                    }
-                    Err(refusal) => failed(node, refusal, false),
-                }
+            (Message::Hello(hello), Role::Dialler { to, shard, connection }) if awaits_hello => {
+                let agreed = self.me.finish(to, connection, &hello);
+                let result = agreed.and_then(|agreed| self.on_hello_response(now, id, shard, agreed));
+                result.unwrap_or_else(|refusal| failed(node, refusal, false))
             }
             (Message::Refuse(refusal), _) => failed(node, refusal, false),
             // The message is not valid for this role or phase.
             _ => failed(node, Refusal::Invalid, true),
         })
     }
-    /// Returns the link that carries requests to `node`, if it is up.
-    fn outgoing_to(&mut self, node: NodeId) -> Option<&mut Link> {
-        let id = self.peers.get(&node)?.dialled?;
-        self.links.get_mut(&id).filter(|link| link.is_up())
+    /// Returns the outgoing links to `node`, if all of them are up.
+    fn bundle(&self, node: NodeId) -> Option<&Bundle> {
+        self.peers.get(&node).map(|peer| &peer.outgoing).filter(|bundle| bundle.is_up())
     }
-    fn negotiated_with(&self, node: NodeId) -> Option<&Negotiated> {
-        match &self.links.get(&self.peers.get(&node)?.dialled?)?.phase {
-            Phase::Up(agreed) => Some(agreed),
-            _ => None,
-        }
-    }
-    /// Updates the drive list from a peer's handshake, so that sessions started later see the drive's current
-    /// state.
-    pub fn on_peer_drive_state(&mut self, node: NodeId, drive: DriveId, failed: bool, in_doubt: &[BranchId]) {
-        if let Some(Phase::Up(agreed)) = self.outgoing_to(node).map(|link| &mut link.phase)
-            && let Some(d) = agreed.drives.iter_mut().find(|d| d.drive == drive)
-        {
-            (d.failed, d.serving) = (failed, !failed);
-            d.in_doubt = in_doubt.to_vec();
-        }
-    }
-    /// Returns the peers with an established link in either direction.
+    /// Returns the other nodes with an established connection in either direction.
     pub fn reachable_peers(&self) -> Vec<NodeId> {
-        let up = |id: Option<LinkId>| id.and_then(|id| self.links.get(&id)).is_some_and(Link::is_up);
-        self.peers.iter().filter(|(_, peer)| up(peer.dialled) || up(peer.accepted)).map(|(n, _)| *n).collect()
+        let reachable =
+            self.peers.iter().filter(|(_, peer)| peer.outgoing.is_up() || !peer.accepted.is_empty());
+        reachable.map(|(node, _)| *node).filter(|node| *node != self.me.node).collect()
     }
-    /// Returns the handshake results of all established outgoing links.
+    /// Returns the result of the handshakes with `node`, with the drives of all its shards, if it is connected. For this
+    /// node, these are the drives of the siblings.
+    pub fn handshake_with(&self, node: NodeId) -> Option<Negotiated> {
+        let handshakes =
+            self.bundle(node)?.links().filter_map(|id| self.links.get(&id)?.negotiated().cloned());
+        handshakes.reduce(|mut merged, next| {
+            merged.drives.extend(next.drives);
+            Negotiated { connection: merged.connection.max(next.connection), ..merged }
+        })
+    }
+    /// Returns the results of the handshakes with all other nodes that are connected.
     pub fn outgoing_handshakes(&self) -> Vec<Negotiated> {
-        self.peers.keys().filter_map(|n| self.negotiated_with(*n).cloned()).collect()
+        let others = self.peers.keys().filter(|node| **node != self.me.node);
+        others.filter_map(|node| self.handshake_with(*node)).collect()
+    }
+    /// Returns the shard of each drive of `node`, if it is connected.
+    pub fn drive_shards(&self, node: NodeId) -> BTreeMap<DriveId, u8> {
+        self.bundle(node).into_iter().flat_map(Bundle::drives).collect()
+    }
+    /// Returns whether another shard of this process has listed `drive`, even if it is not connected at present.
+    pub fn is_on_sibling(&self, drive: DriveId) -> bool {
+        self.me.shard.count > 1 && self.peers[&self.me.node].outgoing.shard_of(drive).is_some()
+    }
+    /// Returns whether the links to the siblings are up.
+    pub fn reaches_siblings(&self) -> bool {
+        self.bundle(self.me.node).is_some()
+    }
+    /// Returns a link whose closing disconnects this shard from all its siblings, if it has dialled any.
+    pub fn link_to_siblings(&self) -> Option<LinkId> {
+        self.peers.get(&self.me.node)?.outgoing.links().next()
+    }
+    /// Returns whether a sibling has a link to this shard.
+    pub fn serves_siblings(&self) -> bool {
+        self.peers.get(&self.me.node).is_some_and(|peer| !peer.accepted.is_empty())
+    }
+    /// Stops dialling the siblings. The caller must then close [`link_to_siblings`](Self::link_to_siblings).
+    pub fn leave_siblings(&mut self) {
+        if let Some(peer) = self.peers.get_mut(&self.me.node) {
+            peer.listed = false;
+        }
     }
 
-    /// Queues a request to `node`. Returns `false`, and drops the request, if there is no established link.
+    /// Queues a request to the shard of `node` that handles it. Returns `false`, and drops the request, if the node is
+    /// not connected.
     pub fn request(&mut self, now: Time, node: NodeId, frame: RequestFrame) -> bool {
-        let Some(id) = self.outgoing_to(node).map(|link| link.id) else { return false };
+        let Some(id) = self.bundle(node).and_then(|bundle| bundle.link_for(&frame)) else { return false };
         self.update(id, |link, share| link.request(now, share, frame));
         true
     }
 
-    /// Returns whether the session of `branch` may start another write to `node`. A node without a link does not
+    /// Queues a request to one shard of `node`, or drops it if the node is not connected.
+    pub fn request_shard(&mut self, now: Time, node: NodeId, shard: u8, frame: RequestFrame) {
+        if let Some(id) = self.bundle(node).and_then(|bundle| bundle.link_to(shard)) {
+            self.update(id, |link, share| link.request(now, share, frame));
+        }
+    }
+
+    /// Queues a request to every shard of `node`, or drops it if the node is not connected.
+    pub fn request_all_shards(&mut self, now: Time, node: NodeId, frame: &RequestFrame) {
+        for id in Vec::from_iter(self.bundle(node).into_iter().flat_map(Bundle::links)) {
+            self.update(id, |link, share| link.request(now, share, frame.clone()));
+        }
+    }
+
+    /// Returns whether the session of `branch` may start another write to `node`. A node that is not connected does not
     /// hold writes back.
     pub fn accepts_write(&self, node: NodeId, branch: BranchId) -> bool {
-        let link = self.peers.get(&node).and_then(|peer| self.links.get(&peer.dialled?));
-        link.is_none_or(|link| link.accepts_write(branch))
+        let accepts = |id| self.links.get(&id).is_none_or(|link| link.accepts_write(branch));
+        self.backlogged == 0 || self.bundle(node).is_none_or(|bundle| bundle.links().all(accepts))
     }
 
     /// Sends the oldest request that waits for the link's window, if there is room now. Returns its branch.
@@ -291,11 +348,13 @@ impl Links {
         self.update(id, |link, share| link.reply(now, share, frame));
     }
 
-    /// Calls `action` with a link and its share of the node's window, and then updates `dirty` and `busy`.
+    /// Calls `action` with a link and its share of the node's window, and then updates `dirty` and the counts.
     fn update<T>(&mut self, id: LinkId, action: impl FnOnce(&mut Link, usize) -> T) -> Option<T> {
         let link = self.links.get_mut(&id)?;
         let (had_output, others_busy) = (link.has_output(), self.busy - usize::from(link.is_busy()));
+        self.backlogged -= usize::from(link.is_backlogged());
         let result = action(link, window::share(others_busy + 1));
+        self.backlogged += usize::from(link.is_backlogged());
         self.busy = others_busy + usize::from(link.is_busy());
         if link.has_output() && !had_output {
             self.dirty.push(id);
@@ -336,7 +395,8 @@ impl Links {
             self.dial(now, node, out);
         }
         let mut ids = self.all();
-        let needs_ping = |link: &Link, after: Span| link.ping_at(after) <= now;
+        let me = self.me.node;
+        let needs_ping = |link: &Link, after: Span| link.ping_at(after) <= now && link.peer() != Some(me);
         let ping_due = self.links.values().any(|link| needs_ping(link, PING_INTERVAL));
         for &id in &ids {
             #[cfg(feature = "next-version")]
@@ -351,12 +411,13 @@ impl Links {
                 }
             });
         }
-        ids.retain(|id| Links::deadline(&self.links[id]) <= now);
+        ids.retain(|id| self.deadline(&self.links[id]) <= now);
         ids
     }
     /// Returns the time at which the link times out unless it receives something.
-    fn deadline(link: &Link) -> Time {
+    fn deadline(&self, link: &Link) -> Time {
         match (&link.phase, link.role) {
+            (Phase::Up(agreed), _) if agreed.peer == self.me.node => Time::NEVER,
             (Phase::Up(_), Role::Dialler { .. }) => {
                 link.awaiting_since.map_or(Time::NEVER, |t| t + RESPONSE_TIMEOUT)
             }
@@ -367,35 +428,37 @@ impl Links {
         }
     }
 
-    /// Returns the listed peers that have no outgoing link.
+    /// Returns the listed peers that lack an outgoing link.
     fn undialled(&self) -> impl Iterator<Item = (&NodeId, &Peer)> {
-        self.peers.iter().filter(|(_, peer)| peer.listed && peer.dialled.is_none())
+        self.peers.iter().filter(|(_, peer)| peer.listed && peer.outgoing.next_undialled().is_some())
     }
     /// Returns the time of the next dial, ping, notification or timeout.
     pub fn next_wake(&self) -> Time {
         let dials = self.undialled().map(|(_, peer)| peer.dial_at);
-        let links = self
-            .links
-            .values()
-            .map(|link| link.ping_at(PING_INTERVAL).min(link.reads.notify_at()).min(Links::deadline(link)));
+        let links = self.links.values().map(|link| {
+            let ping_at =
+                if link.peer() == Some(self.me.node) { Time::NEVER } else { link.ping_at(PING_INTERVAL) };
+            ping_at.min(link.reads.notify_at()).min(self.deadline(link))
+        });
         dials.chain(links).min().unwrap_or(Time::NEVER)
     }
 
+    /// Dials the known shards of `node` that have no link.
     fn dial(&mut self, now: Time, node: NodeId, out: &mut VecDeque<Effect>) {
-        let link = LinkId(self.next_link);
-        self.next_link += 1;
-        let connection = self.next_connection();
-        let peer = self.peer(node);
-        peer.dialled = Some(link);
-        let address = peer.address.clone();
-        let role = Role::Dialler { to: node, connection };
-        self.links.insert(link, Link::new(link, role, Phase::Dialling, now));
-        out.push_back(Effect::Dial { link, to: node, address });
+        while let Some(shard) = self.peer(node).outgoing.next_undialled() {
+            let link = LinkId(self.next_link);
+            self.next_link += 1;
+            let role = Role::Dialler { to: node, shard, connection: self.next_connection() };
+            self.links.insert(link, Link::new(link, role, Phase::Dialling, now));
+            let peer = self.peer(node);
+            peer.outgoing.on_dial(shard, link);
+            out.push_back(Effect::Dial { link, to: node, shard, address: peer.address.clone() });
+        }
     }
     /// Sends the `Hello` on an outgoing link whose TCP connection has been established.
     pub fn on_dialled(&mut self, now: Time, id: LinkId, out: &mut VecDeque<Effect>) {
         let Some(link) = self.links.get_mut(&id).filter(|link| link.phase == Phase::Dialling) else { return };
-        let Role::Dialler { to, connection } = link.role else { return };
+        let Role::Dialler { to, connection, .. } = link.role else { return };
         (link.phase, link.since) = (Phase::AwaitingHello, now);
         frame::encode_hello(link.output_buffer(), &self.me.initiate(to, connection));
         self.send(id, out);
@@ -404,19 +467,21 @@ impl Links {
         self.links.insert(id, Link::new(id, Role::Acceptor { from }, Phase::AwaitingHello, now));
     }
 
-    /// Records a valid `Hello` on an incoming link, which then waits for `admit`. Fails if a `Hello` with the
-    /// same or a newer connection number has been seen.
+    /// Records a valid `Hello` on an incoming link, which then waits for `admit`. Fails if a newer process of the peer
+    /// has sent a `Hello`, or the same shard one with the same or a newer connection number.
     fn on_hello(&mut self, now: Time, id: LinkId, agreed: Negotiated) -> Result<(), Refusal> {
-        let (node, number) = (agreed.peer, (agreed.process, agreed.connection));
-        let newest = self.peer(node).newest;
-        if number <= newest && !self.bugs.has(|b| b.old_connection) {
-            return Err(Refusal::OldConnection);
-        }
-        self.peer(node).newest = number.max(newest);
-        if agreed.process > newest.0 {
+        let keeps_old = self.bugs.has(|b| b.old_connection);
+        let peer = self.peer(agreed.peer);
+        if agreed.process > peer.process {
+            (peer.process, peer.newest) = (agreed.process, BTreeMap::new());
             // The peer has restarted, so the failures that caused the backoff are over.
-            let peer = self.peer(node);
             (peer.backoff, peer.dial_at) = (BACKOFF_MIN, now);
+        }
+        let newest = peer.newest.entry(agreed.shard.index).or_default();
+        if agreed.process == peer.process && agreed.connection > *newest {
+            *newest = agreed.connection;
+        } else if !keeps_old {
+            return Err(Refusal::OldConnection);
         }
         if let Some(link) = self.links.get_mut(&id) {
             (link.phase, link.since) = (Phase::AwaitingDrives(Box::new(agreed)), now);
@@ -427,16 +492,16 @@ impl Links {
     pub fn pending_handshakes(&self) -> Vec<LinkId> {
         self.matching(|link| matches!(link.phase, Phase::AwaitingDrives(_)))
     }
-    /// Returns `false` if the same peer has since sent a `Hello` on a newer connection.
+    /// Returns `false` if the same shard, or a newer process, has since sent a `Hello` on a newer connection.
     pub fn is_newest(&self, id: LinkId) -> bool {
-        let Some(Link { phase: Phase::AwaitingDrives(a) | Phase::Up(a), .. }) = self.links.get(&id) else {
-            return false;
-        };
-        let newest = self.peers.get(&a.peer).is_none_or(|peer| peer.newest == (a.process, a.connection));
+        let Some(agreed) = self.links.get(&id).and_then(Link::negotiated) else { return false };
+        let newest = self.peers.get(&agreed.peer).is_none_or(|peer| {
+            peer.process == agreed.process && peer.newest.get(&agreed.shard.index) == Some(&agreed.connection)
+        });
         newest || self.bugs.has(|b| b.old_connection)
     }
-    /// Answers the `Hello` of a pending link and makes it the peer's incoming link. The caller must first
-    /// close the link returned by `superseded_by`.
+    /// Answers the `Hello` of a pending link and makes it the incoming link of the peer's shard. The caller must
+    /// first close the links returned by `superseded_by`.
     pub fn admit(
         &mut self,
         now: Time,
@@ -455,24 +520,36 @@ impl Links {
         (link.phase, link.since, link.source) = (Phase::Up(agreed.clone()), now, Some(source));
         link.on_bytes_received(now);
         self.send(id, out);
-        self.peer(agreed.peer).accepted = Some(id);
+        self.peer(agreed.peer).accepted.insert(agreed.shard.index, id);
         *agreed
     }
-    /// Returns the peer's current incoming link, if admitting `id` would replace it.
-    pub fn superseded_by(&self, id: LinkId) -> Option<LinkId> {
-        let peer = self.links.get(&id)?.peer()?;
-        let older = self.peers.get(&peer)?.accepted?;
-        (older != id && !self.bugs.has(|b| b.old_connection)).then_some(older)
+    /// Returns the incoming links that admitting `id` would replace: that of the same shard, and all those of an older
+    /// process, which may have divided the branches among its shards differently.
+    pub fn superseded_by(&self, id: LinkId) -> Vec<LinkId> {
+        let new = self.links.get(&id).and_then(Link::negotiated);
+        let Some(new) = new.filter(|_| !self.bugs.has(|b| b.old_connection)) else { return Vec::new() };
+        let is_replaced = |old: &Negotiated| old.process < new.process || old.shard.index == new.shard.index;
+        let accepted = self.peers.get(&new.peer).into_iter().flat_map(|peer| peer.accepted.values().copied());
+        accepted.filter(|old| *old != id && self.links[old].negotiated().is_some_and(is_replaced)).collect()
     }
-    /// Marks an outgoing link as up after a valid response to its `Hello`.
-    fn on_hello_response(&mut self, now: Time, id: LinkId, agreed: Negotiated) {
-        self.peer(agreed.peer).backoff = BACKOFF_MIN;
+    /// Marks an outgoing link as up after a valid response to its `Hello`. Fails if the response does not fit the
+    /// other links of the bundle.
+    fn on_hello_response(
+        &mut self,
+        now: Time,
+        id: LinkId,
+        shard: u8,
+        agreed: Negotiated,
+    ) -> Result<Incoming, Refusal> {
+        let node = agreed.peer;
+        self.peer(node).outgoing.on_response(shard, id, &agreed)?;
         if let Some(link) = self.links.get_mut(&id) {
             link.deframer.end_handshake(agreed.protocol, self.me.cluster);
             (link.phase, link.since) = (Phase::Up(Box::new(agreed)), now);
             link.on_bytes_received(now);
             link.last_sent = now;
         }
+        Ok(if self.bundle(node).is_some() { Incoming::Connected(node) } else { Incoming::Connecting })
     }
 
     /// Sends the reason for refusing the handshake, then closes the link.
@@ -494,26 +571,32 @@ impl Links {
         if self.links.contains_key(&id) {
             out.push_back(Effect::CloseLink { link: id });
         }
-        self.on_closed(now, id)
+        self.on_closed(now, id, out)
     }
-    /// Removes a closed link and, if it was outgoing, schedules the redial. Returns its description if it was
-    /// up.
-    pub fn on_closed(&mut self, now: Time, id: LinkId) -> Option<ClosedLink> {
+    /// Removes a closed link. If it was outgoing, closes the rest of its bundle and schedules the redial. Returns a
+    /// description if the incoming link or the bundle was up.
+    pub fn on_closed(&mut self, now: Time, id: LinkId, out: &mut VecDeque<Effect>) -> Option<ClosedLink> {
+        let link = self.remove(id)?;
+        let node = link.peer()?;
+        let peer = self.peer(node);
+        if let Role::Acceptor { .. } = link.role {
+            peer.accepted.retain(|_, accepted| *accepted != id);
+            return link.is_up().then_some(ClosedLink { peer: node, dialled: false, source: link.source });
+        }
+        // Redial quickly after a working connection, and back off exponentially after failed attempts.
+        peer.backoff = if link.is_up() { BACKOFF_MIN } else { Span((peer.backoff.0 * 2).min(BACKOFF_MAX.0)) };
+        peer.dial_at = now + peer.backoff;
+        let was_up = peer.outgoing.is_up();
+        for other in peer.outgoing.close() {
+            out.extend(self.remove(other).map(|_| Effect::CloseLink { link: other }));
+        }
+        was_up.then_some(ClosedLink { peer: node, dialled: true, source: None })
+    }
+    fn remove(&mut self, id: LinkId) -> Option<Link> {
         let link = self.links.remove(&id)?;
         self.busy -= usize::from(link.is_busy());
-        let node = link.peer()?;
-        let was_up = link.is_up();
-        let peer = self.peer(node);
-        let dialled = peer.dialled == Some(id);
-        if dialled {
-            peer.dialled = None;
-            // Redial quickly after a working connection, and back off exponentially after failed attempts.
-            peer.backoff = if was_up { BACKOFF_MIN } else { Span((peer.backoff.0 * 2).min(BACKOFF_MAX.0)) };
-            peer.dial_at = now + peer.backoff;
-        } else if peer.accepted == Some(id) {
-            peer.accepted = None;
-        }
-        was_up.then_some(ClosedLink { peer: node, dialled, source: link.source })
+        self.backlogged -= usize::from(link.is_backlogged());
+        Some(link)
     }
     /// Returns the ids of all links.
     pub fn all(&self) -> Vec<LinkId> {
@@ -529,9 +612,10 @@ impl Links {
         ids.sort_unstable();
         ids
     }
-    /// Returns the link that carries requests from `node`.
-    pub fn incoming_from(&self, node: NodeId) -> Option<LinkId> {
-        self.peers.get(&node)?.accepted
+    /// Returns the link that carries the requests of the session of `branch` on `node`.
+    pub fn incoming_from(&self, node: NodeId, branch: BranchId) -> Option<LinkId> {
+        let owns = |id: &LinkId| self.links[id].negotiated().is_some_and(|agreed| agreed.shard.owns(branch));
+        self.peers.get(&node)?.accepted.values().copied().find(owns)
     }
 }
 

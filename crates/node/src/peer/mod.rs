@@ -1,5 +1,6 @@
 //! Communication with other nodes: connections, flow control, fair sharing, reply addresses and read leases.
 
+mod bundle;
 mod endpoints;
 mod fair_share;
 mod lease;

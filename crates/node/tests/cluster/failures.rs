@@ -171,6 +171,7 @@ fn invalid_input_closes_only_its_own_connection() {
             cluster: proto::ClusterId(cluster_id),
             node: NodeId(9),
             process: proto::ProcessNumber(1),
+            shard: proto::ShardId::ONLY,
         };
         let mut bytes = vec![];
         proto::frame::encode_hello(&mut bytes, &me.initiate(NodeId(to), proto::ConnectionNumber(1)));

@@ -1,37 +1,53 @@
 //! The session's side of read leases: requesting them, and tracking how long each is valid.
 //!
-//! One request per peer renews the leases of all branches for which a local session has fenced that peer. A
-//! lease is valid for `LEASE_HOLDER_VALIDITY`, counted from when the request was *sent*, so it always ends before the
-//! granter considers it expired. Only a reply extends a lease.
+//! One request per shard of a peer renews the leases of all branches whose local session that shard has accepted. A lease
+//! covers the drives that the shard listed in its handshake. It is valid for `LEASE_HOLDER_VALIDITY`, counted from when
+//! the request was *sent*, so it always ends before the granter considers it expired. Only a reply extends a lease.
 
 use super::granter::NotGranted;
 use proto::limits::{LEASE_HOLDER_VALIDITY, LEASE_RENEW_INTERVAL};
-use proto::{BranchId, Epoch, NodeId, Time};
-use std::collections::{BTreeMap, VecDeque};
+use proto::{BranchId, DriveId, Epoch, NodeId, Time};
+use std::collections::{BTreeMap, BTreeSet};
 
-/// A lease request that has not been answered.
-#[derive(Debug)]
-struct PendingRequest {
-    token: u64,
+/// A lease request to one shard of a peer.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct LeaseRequest {
+    pub shard: u8,
+    pub token: u64,
     sent_at: Time,
-    epochs: Vec<(BranchId, Epoch)>,
+    pub epochs: Vec<(BranchId, Epoch)>,
+}
+
+/// The leases of one session from one peer.
+#[derive(Debug)]
+struct Lease {
+    epoch: Epoch,
+    /// The drives that have accepted the epoch. Their shards are asked for a lease, also after a restart has moved them.
+    accepted: BTreeSet<DriveId>,
+    /// When the lease that covers each drive expires.
+    until: BTreeMap<DriveId, Time>,
 }
 
 /// The lease state for one granting peer.
 #[derive(Default, Debug)]
 struct Peer {
     connected: bool,
-    /// When to send the next request.
+    /// The shard of each drive, according to the latest handshake.
+    shards: BTreeMap<DriveId, u8>,
+    /// When to send the next requests.
     renew_at: Time,
     /// Unanswered requests, oldest first.
-    pending: VecDeque<PendingRequest>,
-    /// The epoch to request a lease for, by branch.
-    wanted: BTreeMap<BranchId, Epoch>,
-    /// The epoch and expiry time of each granted lease.
-    granted: BTreeMap<BranchId, (Epoch, Time)>,
+    pending: Vec<LeaseRequest>,
+    leases: BTreeMap<BranchId, Lease>,
 }
 
-/// The leases that local sessions hold from other nodes.
+impl Peer {
+    fn wants_leases(&self) -> bool {
+        self.connected && !self.leases.is_empty()
+    }
+}
+
+/// The leases that local sessions hold from other nodes, and from the other shards of this node.
 #[derive(Default, Debug)]
 pub(crate) struct Holder {
     peers: BTreeMap<NodeId, Peer>,
@@ -47,11 +63,11 @@ pub(crate) struct LeaseChanges {
 }
 
 impl Holder {
-    pub fn on_connected(&mut self, node: NodeId, now: Time) {
+    /// Records a new connection to `node`, and the shard of each drive that it has listed.
+    pub fn on_connected(&mut self, node: NodeId, now: Time, shards: BTreeMap<DriveId, u8>) {
         let peer = self.peers.entry(node).or_default();
-        peer.connected = true;
+        (peer.connected, peer.shards, peer.renew_at) = (true, shards, now);
         peer.pending.clear();
-        peer.renew_at = now;
     }
     /// Forgets the unanswered requests to `node`. Leases already granted stay valid until they expire.
     pub fn on_disconnected(&mut self, node: NodeId) {
@@ -60,43 +76,78 @@ impl Holder {
             peer.pending.clear();
         }
     }
-    /// Starts requesting a lease from `node`, which has accepted a local session's `epoch`. Returns `false`
+    /// Returns whether the latest handshake with `node` has listed `drive`.
+    pub fn is_listed(&self, node: NodeId, drive: DriveId) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.shards.contains_key(&drive))
+    }
+    /// Starts requesting a lease from the shard of `drive`, which has accepted a local session's `epoch`. Returns `false`
     /// if the lease was already being requested.
-    pub fn track(&mut self, now: Time, node: NodeId, branch: BranchId, epoch: Epoch) -> bool {
+    pub fn track(
+        &mut self,
+        now: Time,
+        (node, drive): (NodeId, DriveId),
+        branch: BranchId,
+        epoch: Epoch,
+    ) -> bool {
         let peer = self.peers.entry(node).or_default();
-        if peer.wanted.get(&branch) == Some(&epoch) {
-            return false;
+        let new = || Lease { epoch, accepted: BTreeSet::new(), until: BTreeMap::new() };
+        let lease = peer.leases.entry(branch).or_insert_with(new);
+        if lease.epoch != epoch {
+            *lease = new();
         }
-        peer.wanted.insert(branch, epoch);
-        peer.granted.remove(&branch);
-        peer.renew_at = now;
-        true
-    }
-    /// Returns the expiry time of the lease for exactly this epoch, or `Time::ZERO` if there is none.
-    pub fn valid_until(&self, node: NodeId, branch: BranchId, epoch: Epoch) -> Time {
-        match self.peers.get(&node).and_then(|peer| peer.granted.get(&branch)) {
-            Some((e, until)) if *e == epoch => *until,
-            _ => Time::ZERO,
+        let is_new = lease.accepted.iter().all(|other| peer.shards.get(other) != peer.shards.get(&drive));
+        lease.accepted.insert(drive);
+        if is_new {
+            peer.renew_at = now;
         }
+        is_new
     }
-    /// Returns the nodes that are due for a lease request.
+    /// Returns when the lease that covers `drive` for exactly this epoch expires, or `Time::ZERO` if there is none.
+    pub fn valid_until(&self, (node, drive): (NodeId, DriveId), branch: BranchId, epoch: Epoch) -> Time {
+        let lease = self.peers.get(&node).and_then(|peer| peer.leases.get(&branch));
+        lease
+            .filter(|lease| lease.epoch == epoch)
+            .and_then(|lease| lease.until.get(&drive))
+            .copied()
+            .unwrap_or(Time::ZERO)
+    }
+    /// Returns the nodes that are due for lease requests.
     pub fn due(&self, now: Time) -> Vec<NodeId> {
-        let due = |peer: &Peer| peer.connected && !peer.wanted.is_empty() && peer.renew_at <= now;
-        self.peers.iter().filter(|(_, peer)| due(peer)).map(|(n, _)| *n).collect()
+        let due = self.peers.iter().filter(|(_, peer)| peer.wants_leases() && peer.renew_at <= now);
+        due.map(|(node, _)| *node).collect()
     }
     pub fn next_wake(&self) -> Time {
-        let active = self.peers.values().filter(|peer| peer.connected && !peer.wanted.is_empty());
-        active.map(|peer| peer.renew_at).min().unwrap_or(Time::NEVER)
+        self.peers
+            .values()
+            .filter(|peer| peer.wants_leases())
+            .map(|peer| peer.renew_at)
+            .min()
+            .unwrap_or(Time::NEVER)
     }
-    /// Records a request to `node` with the given token, and returns the epochs that it must list.
-    pub fn start_request(&mut self, now: Time, node: NodeId, token: u64) -> Vec<(BranchId, Epoch)> {
+    /// Records and returns the requests to the shards of `node`. `new_token` allocates their tokens.
+    pub fn start_requests(
+        &mut self,
+        now: Time,
+        node: NodeId,
+        mut new_token: impl FnMut() -> u64,
+    ) -> Vec<LeaseRequest> {
         let peer = self.peers.entry(node).or_default();
-        let epochs: Vec<_> = peer.wanted.iter().map(|(b, e)| (*b, *e)).collect();
+        let mut by_shard: BTreeMap<u8, Vec<(BranchId, Epoch)>> = BTreeMap::new();
+        for (&branch, lease) in &peer.leases {
+            for shard in lease.accepted.iter().filter_map(|drive| peer.shards.get(drive)) {
+                let epochs = by_shard.entry(*shard).or_default();
+                epochs.extend(Some((branch, lease.epoch)).filter(|entry| epochs.last() != Some(entry)));
+            }
+        }
+        let request = |(shard, epochs)| LeaseRequest { shard, token: new_token(), sent_at: now, epochs };
+        let requests: Vec<_> = by_shard.into_iter().map(request).collect();
         peer.renew_at = now + LEASE_RENEW_INTERVAL;
-        peer.pending.push_back(PendingRequest { token, sent_at: now, epochs: epochs.clone() });
-        epochs
+        // A reply to an older request could grant nothing. This bounds the requests to a shard that hangs.
+        peer.pending.retain(|request| now < request.sent_at + LEASE_HOLDER_VALIDITY);
+        peer.pending.extend(requests.iter().cloned());
+        requests
     }
-    /// Applies the reply to the request with `token`. Earlier unanswered requests are discarded.
+    /// Applies the reply to the request with `token`.
     pub fn on_reply(
         &mut self,
         now: Time,
@@ -106,47 +157,47 @@ impl Holder {
     ) -> LeaseChanges {
         let mut changes = LeaseChanges::default();
         let Some(peer) = self.peers.get_mut(&node) else { return changes };
-        let Some(index) = peer.pending.iter().position(|a| a.token == token) else { return changes };
-        let request = peer.pending.drain(..=index).next_back().expect("the range is not empty");
+        let Some(index) = peer.pending.iter().position(|request| request.token == token) else {
+            return changes;
+        };
+        let request = peer.pending.remove(index);
+        let until = request.sent_at + LEASE_HOLDER_VALIDITY;
         for (branch, epoch) in request.epochs {
-            // The session was replaced or revoked after the request was sent.
-            if peer.wanted.get(&branch) != Some(&epoch) {
+            // The session may have been replaced or revoked after the request was sent.
+            let Some(lease) = peer.leases.get_mut(&branch).filter(|lease| lease.epoch == epoch) else {
                 continue;
-            }
+            };
             // Retry with the next request. An earlier grant stays valid until it expires.
             if not_granted.unknown.contains(&branch) {
                 continue;
             }
             if not_granted.refused.contains(&branch) {
-                peer.wanted.remove(&branch);
-                peer.granted.remove(&branch);
+                peer.leases.remove(&branch);
                 changes.refused.push((branch, epoch));
                 continue;
             }
-            let until = request.sent_at + LEASE_HOLDER_VALIDITY;
-            let previous_expiry = peer.granted.insert(branch, (epoch, until)).map_or(Time::ZERO, |c| c.1);
-            if previous_expiry <= now && until > now {
-                changes.gained.push((branch, epoch));
+            let mut is_gained = false;
+            for (&drive, _) in peer.shards.iter().filter(|(_, shard)| **shard == request.shard) {
+                let previous = lease.until.insert(drive, until).unwrap_or(Time::ZERO);
+                is_gained |= previous <= now && until > now;
             }
+            changes.gained.extend(is_gained.then_some((branch, epoch)));
         }
         changes
     }
-    /// Drops the lease from `node` and stops renewing it, if it is for an epoch older than `newer`.
+    /// Drops the leases from `node` and stops renewing them, if they are for an epoch older than `newer`.
     pub fn on_revoked(&mut self, node: NodeId, branch: BranchId, newer: Epoch) {
         if let Some(peer) = self.peers.get_mut(&node)
-            && peer.wanted.get(&branch).is_some_and(|e| *e < newer)
+            && peer.leases.get(&branch).is_some_and(|lease| lease.epoch < newer)
         {
-            peer.wanted.remove(&branch);
-            peer.granted.remove(&branch);
+            peer.leases.remove(&branch);
         }
     }
     /// Drops all leases on `branch`. Returns the connected nodes to which they should be returned.
     pub fn forget(&mut self, branch: BranchId) -> Vec<NodeId> {
         let mut granters = Vec::new();
         for (&node, peer) in &mut self.peers {
-            let wanted = peer.wanted.remove(&branch).is_some();
-            let granted = peer.granted.remove(&branch).is_some();
-            if (wanted || granted) && peer.connected {
+            if peer.leases.remove(&branch).is_some() && peer.connected {
                 granters.push(node);
             }
         }
@@ -160,21 +211,28 @@ mod tests {
     use proto::Span;
 
     const PEER: NodeId = NodeId(2);
+    const DRIVE: (NodeId, DriveId) = (PEER, DriveId(20));
     const BRANCH: BranchId = BranchId(7);
     const EPOCH: Epoch = Epoch(3);
     const NOW: Time = Time(5_000_000_000);
     fn tracking_holder() -> Holder {
         let mut holder = Holder::default();
-        holder.on_connected(PEER, NOW);
-        assert!(holder.track(NOW, PEER, BRANCH, EPOCH));
-        assert!(!holder.track(NOW, PEER, BRANCH, EPOCH));
+        holder.on_connected(PEER, NOW, [(DRIVE.1, 0)].into());
+        assert!(holder.track(NOW, DRIVE, BRANCH, EPOCH));
+        assert!(!holder.track(NOW, DRIVE, BRANCH, EPOCH));
         holder
+    }
+
+    /// Starts the only request that is due, and returns its epochs.
+    fn request(holder: &mut Holder, now: Time, token: u64) -> Vec<(BranchId, Epoch)> {
+        let [request] = holder.start_requests(now, PEER, || token).try_into().unwrap();
+        request.epochs
     }
 
     /// Returns a holder that has sent the request with token 1.
     fn requesting_holder() -> Holder {
         let mut holder = tracking_holder();
-        holder.start_request(NOW, PEER, 1);
+        request(&mut holder, NOW, 1);
         holder
     }
 
@@ -187,19 +245,38 @@ mod tests {
     fn validity_counts_from_when_the_request_was_sent() {
         let mut holder = tracking_holder();
         assert_eq!(holder.due(NOW), [PEER]);
-        assert_eq!(holder.start_request(NOW, PEER, 1), [(BRANCH, EPOCH)]);
+        assert_eq!(request(&mut holder, NOW, 1), [(BRANCH, EPOCH)]);
         assert_eq!(holder.due(NOW), []);
         let later = NOW + Span::millis(400);
         assert_eq!(grant(&mut holder, later, 1).gained, [(BRANCH, EPOCH)]);
-        assert_eq!(holder.valid_until(PEER, BRANCH, EPOCH), NOW + LEASE_HOLDER_VALIDITY);
-        assert_eq!(holder.valid_until(PEER, BRANCH, Epoch(4)), Time::ZERO);
+        assert_eq!(holder.valid_until(DRIVE, BRANCH, EPOCH), NOW + LEASE_HOLDER_VALIDITY);
+        assert_eq!(holder.valid_until(DRIVE, BRANCH, Epoch(4)), Time::ZERO);
         assert_eq!(holder.due(NOW + LEASE_RENEW_INTERVAL), [PEER]);
-        holder.start_request(NOW + LEASE_RENEW_INTERVAL, PEER, 2);
+        request(&mut holder, NOW + LEASE_RENEW_INTERVAL, 2);
         assert_eq!(grant(&mut holder, NOW + LEASE_RENEW_INTERVAL, 2), LeaseChanges::default());
         assert_eq!(
-            holder.valid_until(PEER, BRANCH, EPOCH),
+            holder.valid_until(DRIVE, BRANCH, EPOCH),
             NOW + LEASE_RENEW_INTERVAL + LEASE_HOLDER_VALIDITY
         );
+    }
+
+    #[test]
+    fn a_lease_covers_only_the_drives_of_its_shard_and_follows_them() {
+        let (mut holder, other) = (Holder::default(), (PEER, DriveId(21)));
+        holder.on_connected(PEER, NOW, [(DRIVE.1, 0), (other.1, 1)].into());
+        assert!(holder.track(NOW, DRIVE, BRANCH, EPOCH));
+        request(&mut holder, NOW, 1);
+        grant(&mut holder, NOW, 1);
+        assert_eq!(holder.valid_until(other, BRANCH, EPOCH), Time::ZERO);
+        // After a restart, the drives have swapped their shards.
+        holder.on_connected(PEER, NOW, [(DRIVE.1, 1), (other.1, 0)].into());
+        assert_eq!(holder.valid_until(other, BRANCH, EPOCH), Time::ZERO);
+        let shards = |holder: &mut Holder| {
+            Vec::from_iter(holder.start_requests(NOW, PEER, || 2).iter().map(|r| r.shard))
+        };
+        assert_eq!(shards(&mut holder), [1]);
+        assert!(holder.track(NOW, other, BRANCH, EPOCH));
+        assert_eq!(shards(&mut holder), [0, 1]);
     }
 
     #[test]
@@ -215,7 +292,7 @@ mod tests {
             holder.on_reply(NOW, PEER, 1, &NotGranted { refused: vec![BRANCH], unknown: vec![] }).refused,
             [(BRANCH, EPOCH)]
         );
-        assert_eq!(holder.valid_until(PEER, BRANCH, EPOCH), Time::ZERO);
+        assert_eq!(holder.valid_until(DRIVE, BRANCH, EPOCH), Time::ZERO);
         assert_eq!(holder.due(NOW + LEASE_RENEW_INTERVAL), []);
     }
 
@@ -224,9 +301,9 @@ mod tests {
         let mut holder = requesting_holder();
         let unknown = NotGranted { refused: vec![], unknown: vec![BRANCH] };
         assert_eq!(holder.on_reply(NOW, PEER, 1, &unknown), LeaseChanges::default());
-        assert_eq!(holder.valid_until(PEER, BRANCH, EPOCH), Time::ZERO);
+        assert_eq!(holder.valid_until(DRIVE, BRANCH, EPOCH), Time::ZERO);
         assert_eq!(
-            holder.start_request(NOW + LEASE_RENEW_INTERVAL, PEER, 2),
+            request(&mut holder, NOW + LEASE_RENEW_INTERVAL, 2),
             [(BRANCH, EPOCH)],
             "the lease is requested again"
         );
@@ -237,23 +314,23 @@ mod tests {
         let mut holder = requesting_holder();
         holder.on_revoked(PEER, BRANCH, Epoch(4));
         assert_eq!(grant(&mut holder, NOW, 1), LeaseChanges::default());
-        assert_eq!(holder.valid_until(PEER, BRANCH, EPOCH), Time::ZERO);
+        assert_eq!(holder.valid_until(DRIVE, BRANCH, EPOCH), Time::ZERO);
     }
 
     #[test]
     fn reply_for_an_older_session_does_not_cover_the_next_one() {
         let mut holder = requesting_holder();
         assert_eq!(holder.forget(BRANCH), [PEER]);
-        holder.track(NOW, PEER, BRANCH, Epoch(5));
+        holder.track(NOW, DRIVE, BRANCH, Epoch(5));
         assert_eq!(grant(&mut holder, NOW, 1), LeaseChanges::default());
-        assert_eq!(holder.valid_until(PEER, BRANCH, Epoch(5)), Time::ZERO);
+        assert_eq!(holder.valid_until(DRIVE, BRANCH, Epoch(5)), Time::ZERO);
     }
 
     #[test]
     fn reply_from_before_a_reconnect_is_ignored() {
         let mut holder = requesting_holder();
         holder.on_disconnected(PEER);
-        holder.on_connected(PEER, NOW);
+        holder.on_connected(PEER, NOW, [(DRIVE.1, 0)].into());
         assert_eq!(grant(&mut holder, NOW, 1), LeaseChanges::default());
         assert_eq!(holder.due(NOW), [PEER], "a new request is due immediately");
     }

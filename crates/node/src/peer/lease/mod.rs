@@ -96,7 +96,7 @@ impl Leases {
     ) {
         let Fence { branch, epoch, .. } = fence;
         for node in self.granter.on_fence(now, fence) {
-            if let Some(link) = links.incoming_from(node) {
+            if let Some(link) = links.incoming_from(node, branch) {
                 let reply = Reply::Revoke { branches: vec![(branch, epoch)] };
                 links.reply(now, link, ReplyFrame { token: 0, branch, drive: DriveId(0), reply });
             }
@@ -126,26 +126,33 @@ impl Leases {
 
     // The session's side.
 
-    pub fn on_outgoing_link_up(&mut self, now: Time, node: NodeId) {
-        self.holder.on_connected(node, now);
+    pub fn on_outgoing_link_up(&mut self, now: Time, links: &Links, node: NodeId) {
+        self.holder.on_connected(node, now, links.drive_shards(node));
     }
 
     pub fn on_outgoing_link_down(&mut self, node: NodeId) {
         self.holder.on_disconnected(node);
     }
 
-    /// Starts requesting a lease from `node`, which has accepted a local session's `epoch`. Returns whether a
-    /// request has become due. A session needs no lease from its own node.
-    pub fn track(&mut self, now: Time, node: NodeId, branch: BranchId, epoch: Epoch) -> bool {
-        node != self.me && self.holder.track(now, node, branch, epoch)
+    /// Starts requesting a lease for a drive that has accepted a local session's `epoch`. Returns whether a request has
+    /// become due.
+    pub fn track(&mut self, now: Time, drive: (NodeId, DriveId), branch: BranchId, epoch: Epoch) -> bool {
+        !self.is_own(drive) && self.holder.track(now, drive, branch, epoch)
+    }
+
+    /// Returns whether a drive is on this shard, so that its sessions need no lease for it.
+    fn is_own(&self, (node, drive): (NodeId, DriveId)) -> bool {
+        node == self.me && !self.holder.is_listed(node, drive)
     }
 
     /// Sends the lease requests that are due.
     pub fn renew(&mut self, now: Time, links: &mut Links, metad: &mut MetadClient) {
         for node in self.holder.due(now) {
-            let token = metad.next_peer_token();
-            let request = Request::Lease { epochs: self.holder.start_request(now, node, token) };
-            links.request(now, node, RequestFrame { token, scope: Scope::default(), request });
+            for lease in self.holder.start_requests(now, node, || metad.next_peer_token()) {
+                let request = Request::Lease { epochs: lease.epochs };
+                let frame = RequestFrame { token: lease.token, scope: Scope::default(), request };
+                links.request_shard(now, node, lease.shard, frame);
+            }
         }
     }
 
@@ -175,7 +182,7 @@ impl Leases {
     /// Notifies `node` that its leases on `branches` are no longer in use. If the message is lost, they expire.
     pub fn send_return(now: Time, links: &mut Links, node: NodeId, branches: Vec<BranchId>) {
         let request = Request::LeaseReturn { branches };
-        links.request(now, node, RequestFrame { token: 0, scope: Scope::default(), request });
+        links.request_all_shards(now, node, &RequestFrame { token: 0, scope: Scope::default(), request });
     }
 
     /// Returns the leases that a session with the given epoch may rely on.
@@ -184,16 +191,16 @@ impl Leases {
     }
 }
 
-/// The leases of one session. A lease from its own node is implicit, and lasts until a newer epoch is known here.
+/// The leases of one session. A lease from its own shard is implicit, and lasts until a newer epoch is known here.
 pub(crate) struct SessionLeases<'a> {
     leases: &'a Leases,
     epoch: Epoch,
 }
 
 impl volume::Leases for SessionLeases<'_> {
-    fn until(&self, node: NodeId, branch: BranchId) -> Time {
-        if node != self.leases.me {
-            return self.leases.holder.valid_until(node, branch, self.epoch);
+    fn until(&self, node: NodeId, drive: DriveId, branch: BranchId) -> Time {
+        if !self.leases.is_own((node, drive)) {
+            return self.leases.holder.valid_until((node, drive), branch, self.epoch);
         }
         if self.leases.granter.known(branch) == self.epoch { Time::NEVER } else { Time::ZERO }
     }

@@ -2,13 +2,13 @@
 
 use super::*;
 use crate::bugs::Bugs;
-use proto::ClusterId;
 use proto::deframer::Deframer;
+use proto::{ClusterId, ShardId};
 
 const T0: Time = Time(1_000_000_000);
 
 fn identity(node: u32) -> Identity {
-    Identity { cluster: ClusterId(1), node: NodeId(node), process: ProcessNumber(5) }
+    Identity { cluster: ClusterId(1), node: NodeId(node), process: ProcessNumber(5), shard: ShardId::ONLY }
 }
 
 fn node(n: u32) -> NodeSummary {
@@ -22,7 +22,7 @@ fn new_links() -> (Links, VecDeque<Effect>) {
 }
 fn dialled(out: &mut VecDeque<Effect>) -> Option<LinkId> {
     match out.pop_front()? {
-        Effect::Dial { link, to: NodeId(2), address } if address == "a2" => Some(link),
+        Effect::Dial { link, to: NodeId(2), address, .. } if address == "a2" => Some(link),
         other => panic!("{other:?}"),
     }
 }
@@ -31,6 +31,7 @@ fn agreed(process: u64, connection: u64) -> Negotiated {
         protocol: frame::PROTOCOL_VERSION,
         peer: NodeId(2),
         process: ProcessNumber(process),
+        shard: ShardId::ONLY,
         connection: ConnectionNumber(connection),
         drives: vec![],
     }
@@ -45,7 +46,7 @@ fn redial_backs_off_and_resets_after_a_working_connection() {
     assert!(out.is_empty(), "a peer is dialled once, and the node itself never");
     let mut now = T0;
     for wait in [100, 200, 400, 800, 1000, 1000] {
-        assert_eq!(links.on_closed(now, link), None);
+        assert_eq!(links.on_closed(now, link, &mut out), None);
         links.maintain(now + Span::millis(wait - 1), &mut out);
         assert!(out.is_empty());
         now = now + Span::millis(wait);
@@ -54,9 +55,9 @@ fn redial_backs_off_and_resets_after_a_working_connection() {
         link = dialled(&mut out).unwrap();
     }
     links.on_dialled(now, link, &mut out);
-    links.on_hello_response(now, link, agreed(3, 1));
+    links.on_hello_response(now, link, 0, agreed(3, 1)).unwrap();
     assert_eq!(links.reachable_peers(), [NodeId(2)]);
-    let lost = links.on_closed(now, link);
+    let lost = links.on_closed(now, link, &mut out);
     assert_eq!(lost, Some(ClosedLink { peer: NodeId(2), dialled: true, source: None }));
     assert_eq!(links.next_wake(), now + BACKOFF_MIN);
 }
@@ -65,7 +66,7 @@ fn redial_backs_off_and_resets_after_a_working_connection() {
 fn a_peer_that_has_restarted_is_redialled_without_backoff() {
     let (mut links, mut out) = new_links();
     links.maintain(T0, &mut out);
-    links.on_closed(T0, dialled(&mut out).unwrap());
+    links.on_closed(T0, dialled(&mut out).unwrap(), &mut out);
     assert!(links.next_wake() > T0);
     links.on_accepted(T0, LinkId(100), NodeId(2));
     links.on_hello(T0, LinkId(100), agreed(4, 1)).unwrap();
@@ -112,7 +113,7 @@ fn idle_link_is_pinged_and_times_out_without_a_response() {
         panic!("expected a Hello")
     };
     assert_eq!((hello.from, hello.to, hello.process), (NodeId(1), NodeId(2), ProcessNumber(5)));
-    links.on_hello_response(T0, link, agreed(3, 1));
+    links.on_hello_response(T0, link, 0, agreed(3, 1)).unwrap();
     assert_eq!(links.maintain(T0 + Span::millis(999), &mut out), []);
     assert!(!links.has_output());
     assert_eq!(links.maintain(T0 + PING_INTERVAL, &mut out), []);
@@ -136,7 +137,7 @@ fn pings_that_are_due_soon_are_coalesced() {
         .collect();
     for (n, (link, sent_at)) in (2..).zip(dials.iter().zip(sent_at)) {
         links.on_dialled(sent_at, *link, &mut out);
-        links.on_hello_response(sent_at, *link, Negotiated { peer: NodeId(n), ..agreed(3, 1) });
+        links.on_hello_response(sent_at, *link, 0, Negotiated { peer: NodeId(n), ..agreed(3, 1) }).unwrap();
     }
     out.clear();
     assert_eq!(links.next_wake(), T0 + PING_INTERVAL);
@@ -164,7 +165,7 @@ fn accept(links: &mut Links, id: u64, process: u64, connection: u64) -> Result<O
     let id = LinkId(id);
     links.on_accepted(T0, id, NodeId(2));
     links.on_hello(T0, id, agreed(process, connection))?;
-    let older = links.superseded_by(id);
+    let older = links.superseded_by(id).pop();
     if let Some(older) = older {
         assert!(links.close(T0, older, &mut VecDeque::new()).is_some());
     }
@@ -185,7 +186,7 @@ fn only_the_newest_connection_of_a_peer_is_accepted() {
         Ok(Some(LinkId(101))),
         "a newer process restarts the numbering"
     );
-    assert_eq!(links.incoming_from(NodeId(2)), Some(LinkId(104)));
+    assert_eq!(links.incoming_from(NodeId(2), BranchId(1)), Some(LinkId(104)));
 }
 
 #[test]
@@ -208,4 +209,66 @@ fn hello_must_come_from_the_authenticated_node() {
     // The forged `Hello` has not used up the connection number.
     links.on_accepted(T0, LinkId(101), NodeId(2));
     assert!(matches!(links.decode(T0, LinkId(101), &mut &hello[..], false), Some(Incoming::Hello)));
+}
+
+fn from_shard(index: u8, count: u8, process: u64) -> Negotiated {
+    Negotiated { shard: ShardId { index, count }, ..agreed(process, 1) }
+}
+
+/// Returns the links to a peer with three shards, of which only the first has responded.
+fn dial_three_shards() -> (Links, VecDeque<Effect>, [LinkId; 3]) {
+    let (mut links, mut out) = new_links();
+    links.maintain(T0, &mut out);
+    let first = dialled(&mut out).unwrap();
+    assert!(matches!(links.on_hello_response(T0, first, 0, from_shard(0, 3, 7)), Ok(Incoming::Connecting)));
+    assert!(links.next_wake() <= T0, "the other shards are dialled at once");
+    links.maintain(T0, &mut out);
+    let ids = [first, dialled(&mut out).unwrap(), dialled(&mut out).unwrap()];
+    (links, out, ids)
+}
+
+#[test]
+fn the_links_to_a_node_come_up_and_close_together() {
+    let (mut links, mut out, ids) = dial_three_shards();
+    let ping = RequestFrame { token: 0, scope: Scope::default(), request: Request::Ping };
+    links.on_hello_response(T0, ids[2], 2, from_shard(2, 3, 7)).unwrap();
+    assert!(!links.request(T0, NodeId(2), ping.clone()));
+    assert!(matches!(
+        links.on_hello_response(T0, ids[1], 1, from_shard(1, 3, 7)),
+        Ok(Incoming::Connected(_))
+    ));
+    assert!(links.request(T0, NodeId(2), ping));
+    assert_eq!(
+        links.on_closed(T0, ids[1], &mut out),
+        Some(ClosedLink { peer: NodeId(2), dialled: true, source: None })
+    );
+    assert!(matches!(out.make_contiguous(), [Effect::CloseLink { .. }, Effect::CloseLink { .. }]));
+    assert_eq!(links.all(), []);
+}
+
+#[test]
+fn a_response_from_another_shard_or_process_does_not_join_the_bundle() {
+    let (mut links, _, ids) = dial_three_shards();
+    let mut respond = |agreed| links.on_hello_response(T0, ids[1], 1, agreed).err();
+    assert_eq!(respond(from_shard(2, 3, 7)), Some(Refusal::WrongNode));
+    assert_eq!(respond(from_shard(1, 3, 8)), Some(Refusal::OldConnection));
+    assert_eq!(respond(from_shard(1, 2, 7)), Some(Refusal::OldConnection));
+}
+
+#[test]
+fn a_new_process_supersedes_the_links_of_all_shards() {
+    let (mut links, mut out) = new_links();
+    for (id, agreed) in [(LinkId(100), from_shard(0, 2, 7)), (LinkId(101), from_shard(1, 2, 7))] {
+        links.on_accepted(T0, id, NodeId(2));
+        links.on_hello(T0, id, agreed).unwrap();
+        assert_eq!(links.superseded_by(id), []);
+        links.admit(T0, id, Source(id.0), vec![], &mut out);
+    }
+    assert_eq!(
+        [1, 2].map(|b| links.incoming_from(NodeId(2), BranchId(b))),
+        [101, 100].map(|id| Some(LinkId(id)))
+    );
+    links.on_accepted(T0, LinkId(102), NodeId(2));
+    links.on_hello(T0, LinkId(102), from_shard(2, 3, 8)).unwrap();
+    assert_eq!(links.superseded_by(LinkId(102)), [LinkId(100), LinkId(101)]);
 }

@@ -214,8 +214,18 @@ impl Cluster {
         let process = host.process;
         let (boot_id, seed) = ([host.boot_count; 16], u64::from(number) << 32 | process.0);
         let new_cipher = |_: &_| unreachable!("these tests have no encrypted volume");
-        host.node =
-            Some(Node::new(NodeParams { cluster: CLUSTER, node, process, boot_id, seed, new_cipher }, now));
+        host.node = Some(Node::new(
+            NodeParams {
+                cluster: CLUSTER,
+                node,
+                process,
+                shard: proto::ShardId::ONLY,
+                boot_id,
+                seed,
+                new_cipher,
+            },
+            now,
+        ));
         for handle in 0..u32::try_from(host.media.len()).unwrap() {
             self.add_drive(number, handle);
         }
@@ -234,7 +244,7 @@ impl Cluster {
             mount_id,
             previously_failed: host.failed_drives.contains(&handle),
             disk_sequence: host.disk_sequence,
-            settings: store::event::DeviceSettings { io_timeout: IO_TIMEOUT, discard: None },
+            settings: store::event::DeviceSettings { io_timeout: IO_TIMEOUT, fua: true, ..Default::default() },
         };
         self.schedule(self.drive_delay, NodeId(node), Input::Event(Event::AddDrive(params)));
     }
@@ -387,7 +397,7 @@ impl Cluster {
                     self.schedule(Span(latency.0 + extra.0), id, Input::Io(handle, io));
                 }
             }
-            Effect::Dial { link, to, address } => self.dial(id, link, to, &address),
+            Effect::Dial { link, to, address, .. } => self.dial(id, link, to, &address),
             Effect::Send { link, bytes } => self.send(id, link, &bytes),
             Effect::CloseLink { link } => {
                 self.seen.closed_links.insert((id, link));

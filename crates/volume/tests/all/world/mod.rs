@@ -69,7 +69,7 @@ impl Rng {
 #[derive(Clone, Debug)]
 pub struct HeldLeases(pub BTreeSet<NodeId>);
 impl Leases for HeldLeases {
-    fn until(&self, node: NodeId, _: BranchId) -> Time {
+    fn until(&self, node: NodeId, _: DriveId, _: BranchId) -> Time {
         if self.0.contains(&node) { Time::NEVER } else { Time::ZERO }
     }
 }
