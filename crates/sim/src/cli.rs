@@ -70,6 +70,9 @@ pub struct Cli {
     /// Move volumes between two pools in every scenario that neither fills nor loses drives
     #[arg(long, group = "focus")]
     pools: bool,
+    /// Run several shards per node in every scenario
+    #[arg(long)]
+    shards: bool,
     /// Print every step
     #[arg(long)]
     steps: bool,
@@ -119,6 +122,7 @@ impl Cli {
         Options {
             nodes: self.nodes.map(usize::from),
             focus: self.focus(),
+            shards: self.shards,
             bugs,
             steps: self.steps,
             fingerprint: self.fingerprints,
@@ -140,7 +144,8 @@ impl Cli {
             Focus::Full => " --full",
             Focus::Pools => " --pools",
         };
-        format!("{command} --seed {seed}{nodes}{focus}{bug} --steps")
+        let shards = if self.shards { " --shards" } else { "" };
+        format!("{command} --seed {seed}{nodes}{focus}{shards}{bug} --steps")
     }
 
     fn run_one(&self, seed: u64) -> bool {

@@ -100,6 +100,7 @@ counted! {
         Repair = "REPAIR",
         Placed = "PLACED",
         Cached = "LIN and VIEWS, blocks from a read cache",
+        Shards = "all, processes with several shards",
         SharedCache = "LIN and VIEWS, blocks from the shared cache",
     }
 }

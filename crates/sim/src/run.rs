@@ -15,6 +15,8 @@ pub struct Options {
     pub nodes: Option<usize>,
     /// A feature that the scenario must include.
     pub focus: Focus,
+    /// Run several shards per node in every scenario.
+    pub shards: bool,
     /// The seeded bugs to enable.
     pub bugs: Bugs,
     /// Print every step.
@@ -81,6 +83,9 @@ pub fn run(seed: u64, options: Options) -> Outcome {
     }
     if options.bugs == Bugs::default() {
         scenario.add_cache();
+    }
+    if options.bugs == Bugs::default() || options.shards {
+        scenario.add_shards(options.shards);
     }
     if options.steps {
         println!("{scenario:#?}");

@@ -76,6 +76,8 @@ pub struct Scenario {
     pub encryption: Option<u64>,
     /// Set if the nodes have a read cache.
     pub cache: Option<node::CacheSettings>,
+    /// Each process draws its number of shards from these.
+    pub shards: &'static [u8],
 }
 
 /// The parameters of a scenario with pools.
@@ -249,6 +251,19 @@ impl Scenario {
         self.encryption = (rng.permille(400) || always).then(|| rng.pick(&[500, 1000]));
     }
 
+    /// Gives the processes of some scenarios several shards, or with `always` of every scenario.
+    pub fn add_shards(&mut self, always: bool) {
+        let mut rng = Rng::new(self.seed ^ 0x54a2d);
+        if rng.permille(300) || always {
+            self.shards = rng.pick(&[&[2][..], &[2], &[1, 2, 3], &[2, 3, 4]]);
+        }
+    }
+
+    /// Returns the number of shards of a node's process, which may change with each restart.
+    pub fn shard_count(&self, node: proto::NodeId, process: u64) -> u8 {
+        Rng::new(self.seed ^ u64::from(node.0) << 32 ^ process << 48).pick(self.shards)
+    }
+
     /// Gives the nodes of some scenarios a read cache, often one that is too small for the data.
     pub fn add_cache(&mut self) {
         let mut rng = Rng::new(self.seed ^ 0xcac4e);
@@ -333,6 +348,7 @@ impl Scenario {
             pools: None,
             encryption: None,
             cache: None,
+            shards: &[1],
             operator: OperatorMix {
                 snapshots,
                 groups,

@@ -15,8 +15,8 @@ pub struct Caches {
     shared: Map<Vec<u8>, Vec<u8>>,
     /// How often the operator has cleared the caches.
     clears: u64,
-    /// The statistics that have been counted, by host and run ID.
-    counted: Map<(HostIndex, u64), CacheStats>,
+    /// The statistics that have been counted, by host, run ID and shard.
+    counted: Map<(HostIndex, u64, usize), CacheStats>,
 }
 
 impl World {
@@ -55,15 +55,20 @@ impl World {
         let clears = self.rng.permille(10);
         self.caches.clears += u64::from(clears);
         for host in 0..self.hosts.len() {
-            let Some(stats) = self.hosts[host].node.as_ref().map(|node| node.cache_stats()) else { continue };
-            assert!(stats.bytes <= limits.max_bytes && stats.entries <= limits.max_entries, "{stats:?}");
-            let before =
-                self.caches.counted.insert((host, self.hosts[host].run_id), stats).unwrap_or_default();
-            let blocks = |now: u64, before: u64| (now - before) / BLOCK as u64;
-            self.counts.checked(Property::Cached, blocks(stats.hit_bytes, before.hit_bytes));
-            self.counts
-                .checked(Property::SharedCache, blocks(stats.shared_hit_bytes, before.shared_hit_bytes));
-            if clears || self.rng.permille(100) {
+            for (shard, node) in self.hosts[host].shards().iter().enumerate() {
+                let stats = node.cache_stats();
+                assert!(stats.bytes <= limits.max_bytes && stats.entries <= limits.max_entries, "{stats:?}");
+                let before = self
+                    .caches
+                    .counted
+                    .insert((host, self.hosts[host].run_id, shard), stats)
+                    .unwrap_or_default();
+                let blocks = |now: u64, before: u64| (now - before) / BLOCK as u64;
+                self.counts.checked(Property::Cached, blocks(stats.hit_bytes, before.hit_bytes));
+                self.counts
+                    .checked(Property::SharedCache, blocks(stats.shared_hit_bytes, before.shared_hit_bytes));
+            }
+            if self.hosts[host].runs() && (clears || self.rng.permille(100)) {
                 self.configure_cache(host);
             }
         }

@@ -105,7 +105,7 @@ impl Disk {
 
     /// Forgets corruption that `op` overwrites with the very same bytes, since those bytes are then correct.
     fn forget_rewritten(&mut self, op: &IoOp) {
-        let IoOp::Write { offset, pieces } = op else { return };
+        let IoOp::Write { offset, pieces, .. } = op else { return };
         if self.corrupt_blocks.is_empty() {
             return;
         }

@@ -3,6 +3,7 @@
 
 use crate::cluster::host::Input;
 use crate::cluster::net::{Endpoint, HostIndex};
+use crate::cluster::shards;
 use crate::counts::Fault;
 use crate::world::describe;
 use crate::world::{Scheduled, World};
@@ -38,7 +39,7 @@ impl World {
                 let at = machine.disks[disk].submit(now, io, op, &mut machine.rng);
                 self.queue.push(at, Scheduled::Io { host, run_id, disk, io });
             }
-            Effect::Dial { link, to, .. } => self.dial(host, run_id, link, index_of(to)),
+            Effect::Dial { link, to, shard, .. } => self.dial(host, run_id, link, (index_of(to), shard)),
             Effect::Send { link, bytes } => {
                 let transit = self.net.send(now, (host, run_id, link), bytes, &mut machine.rng);
                 self.schedule_transits(transit);
@@ -79,11 +80,11 @@ impl World {
         }
     }
 
-    fn dial(&mut self, host: HostIndex, run_id: u64, link: LinkId, to: HostIndex) {
+    fn dial(&mut self, host: HostIndex, run_id: u64, link: LinkId, (to, shard): (HostIndex, u8)) {
         let machine = &mut self.hosts[host];
         if self.net.is_reachable(host, to) {
             let after = self.net.delay(host, to, &mut machine.rng);
-            self.schedule(after, Scheduled::Dial { host, run_id, link, to });
+            self.schedule(after, Scheduled::Dial { host, run_id, link, to, shard });
         } else {
             self.dial_fails(host, run_id, link, false);
         }
@@ -94,7 +95,7 @@ impl World {
         self.schedule_event(after, host, run_id, Event::LinkClosed { link });
     }
 
-    pub fn dial_arrives(&mut self, host: HostIndex, run_id: u64, link: LinkId, to: HostIndex) {
+    pub fn dial_arrives(&mut self, host: HostIndex, run_id: u64, link: LinkId, (to, shard): (HostIndex, u8)) {
         if self.hosts[host].run_id != run_id || !self.hosts[host].runs() {
             return;
         }
@@ -102,10 +103,10 @@ impl World {
         if !peer.powered || !self.net.is_reachable(to, host) {
             return self.dial_fails(host, run_id, link, false);
         }
-        if !peer.runs() {
+        if usize::from(shard) >= peer.shards().len() {
             return self.dial_fails(host, run_id, link, true);
         }
-        let accepted = self.net.accepted_link();
+        let accepted = shards::link_of(shard, self.net.accepted_link());
         let acceptor = Endpoint { host: to, run_id: peer.run_id, link: accepted };
         let conn = self.net.connect(Endpoint { host, run_id, link }, acceptor);
         let after = self.net.delay(to, host, &mut self.rng);

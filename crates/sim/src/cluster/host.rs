@@ -2,6 +2,7 @@
 
 use crate::cluster::disk::Disk;
 use crate::cluster::net::HostIndex;
+use crate::cluster::shards::Shards;
 use crate::rng::Rng;
 use node::{Event, LinkId, Node};
 use proto::{NodeId, Time};
@@ -31,7 +32,7 @@ pub enum Interruption {
 pub struct Host {
     pub id: NodeId,
     pub powered: bool,
-    pub node: Option<Box<Node>>,
+    pub node: Option<Box<Shards>>,
     /// Changes whenever the process starts or ends. Queued events with an older value are dropped.
     pub run_id: u64,
     /// The process counter that the real daemon keeps in its state directory.
@@ -61,6 +62,10 @@ pub struct Host {
 impl Host {
     pub fn runs(&self) -> bool {
         self.node.is_some()
+    }
+    /// Returns the shards of the running process, if any.
+    pub fn shards(&self) -> &[Node] {
+        self.node.as_ref().map_or(&[], |shards| shards.all())
     }
     /// Discards all state that belongs to the current process.
     pub fn forget_process(&mut self) {

@@ -35,13 +35,13 @@ impl World {
     pub fn stores(&self, host: HostIndex) -> impl Iterator<Item = (DriveId, &store::Store)> {
         let h = &self.hosts[host];
         let reverted = |drive| h.disks.iter().any(|d| d.id == drive && d.reverted);
-        h.node.iter().flat_map(|n| n.stores()).filter(move |(drive, _)| !reverted(*drive))
+        h.shards().iter().flat_map(|n| n.stores()).filter(move |(drive, _)| !reverted(*drive))
     }
     pub fn store(&self, host: HostIndex, drive: DriveId) -> Option<&store::Store> {
         self.stores(host).find(|s| s.0 == drive).map(|s| s.1)
     }
     pub fn session(&self, host: HostIndex, branch: BranchId) -> Option<&volume::Session> {
-        self.hosts[host].node.as_ref()?.session(branch)
+        self.hosts[host].node.as_ref()?.owner(branch).session(branch)
     }
 
     /// Returns the host whose session of this epoch is serving.
@@ -60,7 +60,7 @@ impl World {
         let Some(node) = self.hosts[host].node.as_ref() else { return false };
         let now = self.hosts[host].clock.local(self.now);
         let required = self.session(host, branch).map(|s| s.required(chunk.0)).unwrap_or_default();
-        !required.is_empty() && required.iter().all(|p| node.lease_until(p.drive, branch) > now)
+        !required.is_empty() && required.iter().all(|p| node.owner(branch).lease_until(p.drive, branch) > now)
     }
     pub fn session_epoch(&self, host: HostIndex, branch: BranchId) -> Option<Epoch> {
         Some(self.session(host, branch)?.epoch())

@@ -5,7 +5,8 @@
 //! when a newer connection is already in use. Methods return timed `Transit` events for the caller to
 //! schedule.
 //!
-//! If the bandwidth is limited, all connections of a host share one outgoing queue of unlimited length.
+//! If the bandwidth is limited, all connections of a host share one outgoing queue of unlimited length. The connections
+//! between the shards of one host are not limited or slowed down, but they can break.
 
 use crate::rng::Rng;
 use node::LinkId;
@@ -113,7 +114,7 @@ impl Net {
 
     pub fn delay(&self, from: HostIndex, to: HostIndex, rng: &mut Rng) -> Span {
         let extra = |h| self.slow.get(&h).map_or(0, |s: &Span| s.0);
-        let slow = extra(from) + extra(to);
+        let slow = if from == to { 0 } else { extra(from) + extra(to) };
         let jitter = if rng.permille(20) { self.jitter.0 * 20 } else { self.jitter.0 };
         let slow = if slow == 0 { 0 } else { rng.within(slow / 4, slow) };
         Span(self.base.0 + rng.below(jitter + 1) + slow)
@@ -215,7 +216,7 @@ impl Net {
             return None;
         }
         let mut sent = now;
-        if let (Some(rate), Packet::Bytes(bytes)) = (self.bandwidth, &parcel) {
+        if let (Some(rate), Packet::Bytes(bytes)) = (self.bandwidth.filter(|_| a != b), &parcel) {
             let sent_by = self.sent_by.entry(a).or_default();
             *sent_by = now.max(*sent_by) + Span(bytes.len() as u64 * Span::secs(1).0 / rate);
             sent = *sent_by;

@@ -2,10 +2,12 @@
 
 use crate::cluster::host::{Clock, Input, Interruption};
 use crate::cluster::net::HostIndex;
+use crate::cluster::shards::Shards;
+use crate::counts::Property;
 use crate::world::{Phase, Scheduled, World, boot_id};
 use node::event::DriveParams;
-use node::{Event, Node, NodeParams};
-use proto::{DriveId, MountId, ProcessNumber, Span};
+use node::{Event, NodeParams};
+use proto::{DriveId, MountId, ProcessNumber, ShardId, Span};
 use store::event::{DeviceSettings, Failure};
 
 /// The probability, per mille, that the first process after a power loss is killed soon after it starts.
@@ -35,13 +37,16 @@ impl World {
             cluster: self.metad.cluster(),
             node: machine.id,
             process: ProcessNumber(machine.processes),
+            shard: ShardId::ONLY,
             boot_id: machine.boot,
             seed: machine.rng.next(),
             new_cipher: crate::workload::encryption::new_cipher,
         };
-        let mut node = Box::new(Node::new(params, machine.clock.local(now)));
-        node.set_bugs(self.bugs.node, self.bugs.store, self.bugs.volume);
-        machine.node = Some(node);
+        let count = self.scenario.shard_count(machine.id, machine.processes);
+        if count > 1 {
+            self.counts.checked(Property::Shards, 1);
+        }
+        machine.node = Some(Box::new(Shards::new(&params, count, self.bugs, machine.clock.local(now))));
         let run_id = machine.run_id;
         let (mut drives, mut reset) = (vec![], vec![]);
         for (i, d) in machine.disks.iter_mut().enumerate() {
@@ -62,7 +67,7 @@ impl World {
                 mount_id: d.mount_id,
                 previously_failed: d.failed,
                 disk_sequence: 0,
-                settings: DeviceSettings { io_timeout: IO_TIMEOUT, discard: self.scenario.discard },
+                settings: DeviceSettings { io_timeout: IO_TIMEOUT, discard: self.scenario.discard, fua: true, power_loss_protected: false },
             });
         }
         let mut lost = self.metad.drives_of(self.hosts[host].id);

@@ -89,7 +89,7 @@ impl World {
     /// Selects a block of a starting write as the victim, if a write fault is armed on the drive.
     pub fn select_write_fault(&mut self, host: HostIndex, disk: usize, io: IoId, op: &IoOp) {
         let Some(WriteFault::Armed(kind)) = self.hosts[host].disks[disk].write_fault else { return };
-        let IoOp::Write { offset, pieces } = op else { return };
+        let IoOp::Write { offset, pieces, .. } = op else { return };
         // Multi-block pieces are large guest writes that bypass the journal, not writebacks.
         if pieces.iter().any(|p| p.blocks() != 1) {
             return;

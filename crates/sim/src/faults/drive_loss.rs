@@ -148,7 +148,7 @@ impl World {
 
     /// Returns whether the mount has refused a drive. Peers in doubt then wait until it is replaced.
     fn is_unusable(&self, host: HostIndex, disk: usize) -> bool {
-        let mut views = self.hosts[host].node.iter().flat_map(|node| node.drive_views());
+        let mut views = self.hosts[host].shards().iter().flat_map(|node| node.drive_views());
         views.any(|view| view.handle as usize == disk && matches!(view.state, node::DriveState::Failed(_)))
     }
 

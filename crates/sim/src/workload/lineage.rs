@@ -182,7 +182,7 @@ impl World {
         run_id: u64,
         export: proto::ExportId,
     ) -> usize {
-        let branch = self.hosts[host].node.as_ref().and_then(|n| n.branch_of_export(export));
+        let branch = self.hosts[host].shards().iter().find_map(|n| n.branch_of_export(export));
         let Some(to) = branch.and_then(|b| self.volume_of_branch(b)).filter(|to| *to != v) else { return v };
         if self.volumes[v].client(host, run_id, export).is_some() {
             let client = self.volumes[v].take_client(host, run_id, export);

@@ -62,9 +62,11 @@ pub fn code(e: &Event) -> u64 {
         Event::OpenExport { export, .. } | Event::ResumeExport { export, .. } => 8 << 32 ^ export.0,
         Event::CloseExport { export } => 9 << 32 ^ export.0,
         Event::Guest { request, .. } => 10 << 32 ^ request.ticket.0,
+        Event::HeartbeatWanted { after } => 20 << 32 ^ *after,
         Event::Wake => 11 << 32,
         Event::IterationEnd => 12 << 32,
         Event::Shutdown => 13 << 32,
+        Event::CacheEnabled { handle } => 44 << 32 | u64::from(*handle),
         Event::CacheSettings(_) => 14 << 32,
         Event::SharedCacheValues { token, .. } => 15 << 32 ^ *token,
     }
@@ -73,7 +75,7 @@ pub fn code(e: &Event) -> u64 {
 pub fn effect(e: &Effect) -> String {
     match e {
         Effect::Io { handle, io, op } => match op {
-            IoOp::Write { offset, pieces } => {
+            IoOp::Write { offset, pieces, .. } => {
                 let blocks: usize = pieces.iter().map(proto::Payload::blocks).sum();
                 format!("io {} on {handle}: write {blocks} blocks at {offset}", io.0)
             }

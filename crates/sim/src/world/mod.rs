@@ -62,6 +62,7 @@ pub enum Scheduled {
         run_id: u64,
         link: LinkId,
         to: HostIndex,
+        shard: u8,
     },
     /// A node's event loop iteration ends.
     IterationEnd {
@@ -318,7 +319,9 @@ impl World {
             Scheduled::Input { host, run_id, input } => self.input(host, run_id, input),
             Scheduled::Io { host, run_id, disk, io } => self.io_done(host, run_id, disk, io),
             Scheduled::Net(transit) => self.transit(transit),
-            Scheduled::Dial { host, run_id, link, to } => self.dial_arrives(host, run_id, link, to),
+            Scheduled::Dial { host, run_id, link, to, shard } => {
+                self.dial_arrives(host, run_id, link, (to, shard))
+            }
             Scheduled::IterationEnd { host, run_id } => self.end_iteration(host, run_id),
             Scheduled::Wake { host, run_id, at } => self.wake(host, run_id, at),
             Scheduled::Start { host } => self.start(host),
@@ -452,7 +455,7 @@ impl World {
                 return;
             }
             let Some(node) = machine.node.as_mut() else { return };
-            let Some(effect) = node.poll() else { break };
+            let Some(effect) = node.poll(machine.clock.local(self.now)) else { break };
             machine.idle_wakes.1 = 0;
             let pending_failure = machine.pending_failure.as_mut().map(|(left, end)| {
                 *left = left.saturating_sub(1);

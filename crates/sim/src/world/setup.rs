@@ -26,8 +26,12 @@ impl World {
             self.create_drives(i);
             self.schedule(Span::millis(1), Scheduled::Start { host: i });
         }
+        if self.scenario.shards != [1] {
+            self.metad.apply_directly(Op::LevelRaise { to: proto::compat::FeatureLevel::SHARDS });
+        }
         self.create_pools();
         self.allow_encryption();
+        self.choose_rebuild_pace();
         if let Some(d) = self.scenario.down_out {
             self.metad
                 .apply_directly(Op::SettingSet { setting: meta::settings::Setting::DownOut(d.as_millis()) });
@@ -47,6 +51,15 @@ impl World {
         }
         self.elect();
         self.schedule(Span::millis(100), Scheduled::PeriodicCheck);
+    }
+
+    /// Sets each pace in a quarter of the seeds. The rest keep their feature level, which may be too low for pacing.
+    fn choose_rebuild_pace(&mut self) {
+        let choice = proto::checksum::xxh3(self.scenario.seed, b"rebuild_pace") % 4;
+        if let Some(&pace) = meta::RebuildPace::ALL.get(choice as usize) {
+            self.metad.apply_directly(Op::LevelRaise { to: proto::compat::FeatureLevel::SHARDS });
+            self.metad.apply_directly(Op::SettingSet { setting: meta::Setting::RebuildPace(pace) });
+        }
     }
 
     fn create_drives(&mut self, host: usize) {
