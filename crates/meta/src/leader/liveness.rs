@@ -30,6 +30,10 @@ const CLOSING_TIMEOUT: Span = Span::secs(3);
 /// How long a new leader waits for its first heartbeat before the `node_dead` period starts without one.
 const FIRST_HEARTBEAT_WAIT: Span = Span::secs(8);
 
+/// After a check of all nodes, the next one waits a millisecond for each this many nodes. Checking all nodes at every
+/// heartbeat would take time in proportion to the square of their number.
+const NODES_PER_MS: usize = 20;
+
 /// The most recent heartbeat of a node.
 #[derive(Clone, Debug)]
 pub(crate) struct LastHeartbeat {
@@ -38,6 +42,7 @@ pub(crate) struct LastHeartbeat {
     pub(crate) drives: Vec<DriveStatus>,
     /// The peers that the node reaches over the data network.
     pub(crate) reaches: BTreeSet<NodeId>,
+    /// Sorted by branch and epoch, once the heartbeat is recorded.
     pub(crate) sessions: Vec<SessionStatus>,
     pub(crate) stalls: Vec<Stall>,
     pub(crate) state_dir: Option<FileSystemSpace>,
@@ -58,17 +63,20 @@ pub(crate) struct Liveness {
     /// When this leader received its first heartbeat.
     first_heartbeat: Option<Time>,
     next_check: Time,
+    /// Until this time, a heartbeat causes a check of its own node only.
+    all_checked_until: Time,
     /// The nodes that have sent a heartbeat since the last check.
     fresh: BTreeSet<NodeId>,
 }
 
 impl Liveness {
     /// Stores a heartbeat, unless a newer process of the node has already sent one.
-    pub(crate) fn record_heartbeat(&mut self, node: NodeId, heartbeat: LastHeartbeat) {
+    pub(crate) fn record_heartbeat(&mut self, node: NodeId, mut heartbeat: LastHeartbeat) {
         if self.heartbeats.get(&node).is_some_and(|h| h.process > heartbeat.process) {
             return;
         }
         self.first_heartbeat.get_or_insert(heartbeat.at);
+        heartbeat.sessions.sort_by_key(|session| (session.branch, session.epoch));
         self.heartbeats.insert(node, heartbeat);
         self.fresh.insert(node);
     }
@@ -98,7 +106,8 @@ impl Liveness {
 
     /// Returns the status of a session, as last reported.
     pub(crate) fn session(&self, node: NodeId, branch: BranchId, epoch: Epoch) -> Option<&SessionStatus> {
-        self.heartbeats.get(&node)?.sessions.iter().find(|s| s.branch == branch && s.epoch == epoch)
+        let sessions = &self.heartbeats.get(&node)?.sessions;
+        sessions.get(sessions.binary_search_by_key(&(branch, epoch), |s| (s.branch, s.epoch)).ok()?)
     }
 
     pub(crate) fn next_wake(&self) -> Time {
@@ -133,12 +142,21 @@ impl Service {
         }
         self.observe_jobs(state);
         let period = state.settings().node_dead();
-        for node in &fresh {
-            self.check_isolation(state, *node, period);
+        let checks_all = self.now >= self.liveness.all_checked_until.min(self.liveness.next_check);
+        if checks_all {
+            self.liveness.all_checked_until =
+                self.now + Span::millis((state.nodes().len() / NODES_PER_MS) as u64);
+            self.liveness.heartbeats.retain(|n, _| state.nodes().contains_key(n));
         }
-        let all: Vec<NodeId> = state.nodes().keys().copied().collect();
-        for node in &all {
-            self.check_node(state, *node, period);
+        for node in &fresh {
+            self.check_isolation(*node, period);
+        }
+        let nodes: Vec<NodeId> = match checks_all {
+            true => state.nodes().keys().copied().collect(),
+            false => fresh.iter().copied().filter(|node| state.nodes().contains_key(node)).collect(),
+        };
+        for node in nodes {
+            self.check_node(state, node, period);
         }
         for node in fresh {
             self.check_drives(state, node, period);
@@ -147,19 +165,20 @@ impl Service {
         }
         let watched = state.nodes().values().any(|n| n.down.is_none());
         self.liveness.next_check = if watched { self.now + check_interval(period) } else { Time::NEVER };
-        self.liveness.heartbeats.retain(|n, _| state.nodes().contains_key(n));
     }
 
-    fn check_isolation(&mut self, state: &MetaState, node: NodeId, period: Span) {
+    fn check_isolation(&mut self, node: NodeId, period: Span) {
         let Some(heartbeat) = self.liveness.current(self.now, period, node) else { return };
-        let peers: Vec<NodeId> = state
-            .nodes()
-            .keys()
-            .copied()
-            .filter(|n| *n != node && self.liveness.current(self.now, period, *n).is_some())
-            .collect();
-        let reached = peers.iter().filter(|p| heartbeat.reaches.contains(p)).count();
-        if reached * 2 < peers.len() {
+        let is_live_peer = |(n, h): &(&NodeId, &LastHeartbeat)| **n != node && self.now.since(h.at) < period;
+        let (mut peers, mut reached) = (0, 0);
+        // Both collections are sorted.
+        let mut reaches = heartbeat.reaches.iter().peekable();
+        for (peer, _) in self.liveness.heartbeats.iter().filter(is_live_peer) {
+            while reaches.next_if(|n| *n < peer).is_some() {}
+            peers += 1;
+            reached += usize::from(reaches.peek() == Some(&peer));
+        }
+        if reached * 2 < peers {
             let now = self.now;
             self.liveness.isolated_since.entry(node).or_insert(now);
         } else {

@@ -30,12 +30,17 @@ const RETRY_INTERVAL: Span = Span::secs(60);
 /// A run that is overdue by this long raises a health warning.
 const LATE_MS: u64 = 10 * 60_000;
 
+/// A check examines every binding, so the next one waits a millisecond for each this many bindings.
+const BINDINGS_PER_MS: usize = 50;
+
 type Binding = (VolumeId, PolicyId);
 
 #[derive(Debug, Default)]
 pub(crate) struct PolicyScheduler {
     seen: LogIndex,
     next: Time,
+    /// The earliest time of the next check.
+    not_before: Time,
     /// When each binding was last attempted, within the retry interval.
     tried: BTreeMap<Binding, Time>,
     /// The refusal of each binding's last run, for status output.
@@ -64,6 +69,11 @@ impl Service {
             return;
         }
         let now = self.now;
+        if now < self.runs.not_before {
+            self.runs.next = self.runs.not_before;
+            return;
+        }
+        self.runs.not_before = now + Span::millis((state.policy_bindings().len() / BINDINGS_PER_MS) as u64);
         if !self.clock_is_trusted(state) {
             self.runs.next = now + Span::secs(5);
             return;
@@ -162,18 +172,21 @@ impl Service {
 
     /// Adds a health warning for each run that is long overdue.
     pub(crate) fn run_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
+        // The volumes of a policy mostly have the same last slot, and evaluating a schedule is slow.
+        let mut next_slots = BTreeMap::new();
         for (key, binding) in state.policy_bindings() {
-            let (policy, volume) = (
-                &state.policies()[&key.1],
-                state.volumes().get(&key.0).filter(|_| state.hold(key.0).is_none()),
-            );
-            let Some(volume) = volume else { continue };
+            let policy = &state.policies()[&key.1];
             // The delay is measured from the first missed slot.
-            let missed = policy.schedules.iter().filter_map(|s| s.next_after(binding.last_slot_ms)).min();
+            let missed = *next_slots.entry((key.1, binding.last_slot_ms)).or_insert_with(|| {
+                policy.schedules.iter().filter_map(|s| s.next_after(binding.last_slot_ms)).min()
+            });
             let due_ms = missed.unwrap_or(u64::MAX).saturating_add(jitter(key.0.0, policy.jitter_ms));
             if self.wall_ms < due_ms.saturating_add(LATE_MS) {
                 continue;
             }
+            let Some(volume) = state.volumes().get(&key.0).filter(|_| state.hold(key.0).is_none()) else {
+                continue;
+            };
             checks.push(HealthCheck {
                 health: Health::Warn,
                 code: "POLICY_LATE".into(),

@@ -39,6 +39,12 @@ impl Service {
     ) {
         let refused = match &request {
             _ if !self.leader => Some(MetaResponse::Unavailable),
+            // Granting an epoch to the wrong shard would fence the session that the right one may be running.
+            MetaRequest::Attach { volume, shard: Some(shard), .. }
+                if state.resolve(volume).is_some_and(|branch| !shard.owns(branch)) =>
+            {
+                state.resolve(volume).map(|branch| MetaResponse::Refused(MetaRefusal::OtherShard { branch }))
+            }
             MetaRequest::Attach { volume, .. } if is_frozen(state, volume) => {
                 Some(MetaResponse::Refused(MetaRefusal::Frozen))
             }
@@ -59,8 +65,16 @@ impl Service {
     }
 
     fn heartbeat(&mut self, state: &MetaState, from: NodeId, request: MetaRequest) -> MetaResponse {
-        let MetaRequest::Heartbeat { node, process, drives, reachable, sessions, stalls, state_dir } =
-            request
+        let MetaRequest::Heartbeat {
+            node,
+            process,
+            drives,
+            reachable,
+            sessions,
+            stalls,
+            state_dir,
+            rebuild_cost,
+        } = request
         else {
             unreachable!("the caller matched the variant")
         };
@@ -73,6 +87,7 @@ impl Service {
         let now = self.now;
         self.resyncs.observe(now, state);
         self.resyncs.record_heartbeat(state, &sessions);
+        self.pace_rebuilds(state, node, rebuild_cost);
         self.note_corruption(&drives);
         self.note_uncompared(&drives);
         let reaches = reachable.into_iter().collect();
@@ -202,7 +217,6 @@ impl Service {
         let candidates =
             self.candidates(state, 1).into_iter().filter(|c| !failed.contains(&c.drive)).collect();
         let mut placer = placer_in(state, &state.placement(row.volume), candidates);
-        let sets = placer.copysets(row.class.copies);
         let mut out = Vec::new();
         for (chunk, c) in chunks.iter_unhealthy().filter(|(_, c)| c.number.0 == 0) {
             let mut drives: Vec<DriveId> =
@@ -212,7 +226,7 @@ impl Service {
             }
             while drives.len() < usize::from(row.class.copies) {
                 let (nodes, zones) = nodes_and_zones(state, &drives);
-                let Some(d) = placer.place_replica(&sets, &nodes, &zones, failed) else { break };
+                let Some(d) = placer.place_replica(row.class.copies, &nodes, &zones, failed) else { break };
                 drives.push(d);
             }
             if drives.len() == usize::from(row.class.copies) {
@@ -233,6 +247,7 @@ impl Service {
         let usable =
             state.drives().iter().filter(|(id, d)| state.drive_down(**id) == down && state.is_in_service(d));
         usable
+            .filter(|(id, _)| !state.has_faulty_sibling(**id))
             .filter_map(|(id, d)| {
                 let (capacity, used) = self.liveness.space(d.node, *id).unwrap_or((d.capacity, 0));
                 let full = used.saturating_mul(100) >= capacity.saturating_mul(state.settings().full_percent)

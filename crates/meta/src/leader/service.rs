@@ -23,6 +23,7 @@ use crate::leader::closing::{Arrival, DelayedRequests};
 use crate::leader::consolidate::Consolidations;
 use crate::leader::dry_run::DryRuns;
 use crate::leader::liveness::Liveness;
+use crate::leader::pacing::Pacing;
 use crate::leader::planner::Planner;
 use crate::leader::policy::PolicyScheduler;
 use crate::leader::recovery::InventoryRequests;
@@ -40,7 +41,7 @@ use proto::compat::FeatureLevel;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Span, Time};
 use roles::Principal;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Identifies a request that awaits a response. The I/O layer chooses the value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -199,6 +200,8 @@ pub struct Service {
     pending: BTreeMap<Proposal, Waiter>,
     /// Internal proposals in flight. At most one is in flight for each key.
     pub(crate) internal: BTreeMap<Proposal, ProposalKey>,
+    /// The values of `internal`.
+    internal_keys: BTreeSet<ProposalKey>,
     /// The callers of the requests that await a response.
     pub(crate) callers: BTreeMap<Token, Caller>,
     effects: VecDeque<ServiceEffect>,
@@ -206,6 +209,7 @@ pub struct Service {
     pub(crate) resyncs: Resyncs,
     pub(crate) watch: Watch,
     pub(crate) planner: Planner,
+    pub(crate) pacing: Pacing,
     pub(crate) seals: SealTracker,
     pub(crate) clones: CloneTracker,
     pub(crate) dry_runs: DryRuns,
@@ -293,6 +297,7 @@ impl Service {
                 self.liveness = Liveness::default();
                 self.resyncs = Resyncs::default();
                 self.planner = Planner::default();
+                self.pacing = Pacing::default();
                 self.consolidations = Consolidations::default();
                 self.trash_timer = TrashTimer::default();
                 self.expiries = ExpiryTimer::default();
@@ -307,12 +312,14 @@ impl Service {
             ServiceEvent::LostLeader => {
                 self.leader = false;
                 self.internal.clear();
+                self.internal_keys.clear();
                 self.abandon_seals();
                 self.abandon_clones();
                 self.maintain_delayed(state);
             }
             ServiceEvent::WatchOpened { node, process } => {
                 self.watch.open(node, process);
+                self.pacing.resend_to(node);
                 self.inventory.forget(state, node);
             }
             ServiceEvent::WatchClosed { node } => self.watch.close(node),
@@ -500,14 +507,21 @@ impl Service {
         }
         let proposal = self.submit(Waiter::Internal, None, op);
         self.internal.insert(proposal, key);
+        self.internal_keys.insert(key);
         true
     }
     pub(crate) fn is_in_flight(&self, key: ProposalKey) -> bool {
-        self.internal.values().any(|k| *k == key)
+        self.internal_keys.contains(&key)
+    }
+    /// Forgets a proposal that has ended, and returns its key if it was an internal one.
+    fn end_internal(&mut self, proposal: Proposal) -> Option<ProposalKey> {
+        let key = self.internal.remove(&proposal)?;
+        self.internal_keys.remove(&key);
+        Some(key)
     }
 
     pub(super) fn applied(&mut self, state: &MetaState, proposal: Proposal, response: Response) {
-        let internal = self.internal.remove(&proposal);
+        let internal = self.end_internal(proposal);
         self.seals.ended(proposal);
         if let (Some(ProposalKey::PolicyRun(volume, policy)), Response::Admin(response)) =
             (internal, &response)
@@ -549,7 +563,7 @@ impl Service {
 
     /// Reports an unknown outcome. A node retries by itself, and an administrator gets an error.
     pub(super) fn failed(&mut self, proposal: Proposal) {
-        self.internal.remove(&proposal);
+        self.end_internal(proposal);
         self.seals.ended(proposal);
         match self.pending.remove(&proposal) {
             Some(Waiter::Node(token) | Waiter::Attach(token, _)) => {

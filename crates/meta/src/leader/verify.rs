@@ -65,6 +65,9 @@ impl Service {
             }
             (_, None) => self.planner.want_session(branch, self.now),
         }
+        for faulty in status.iter_mut().flat_map(|status| &mut status.faulty) {
+            faulty.drive = state.whole_drive(faulty.drive);
+        }
         let faulty = status.iter().flat_map(|status| &status.faulty);
         let nodes = faulty.map(|faulty| (faulty.drive, node_of(state, faulty.drive))).collect();
         Ok(AdminResponse::Verification { status, nodes })
@@ -153,8 +156,10 @@ impl Service {
 
     /// Adds the health checks for replicas that differ, and for replicas that have not been compared yet.
     pub(crate) fn comparison_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
-        for volume in state.volumes().values() {
-            let (name, differing) = (&volume.name, &state.branches()[&volume.branch].differing);
+        for (_, row) in
+            state.branches().iter().filter(|(id, row)| !row.differing.is_empty() && state.is_live(**id))
+        {
+            let (name, differing) = (&state.volumes()[&row.volume].name, &row.differing);
             checks.extend(differing.iter().map(|&drive| HealthCheck {
                 health: Health::Err,
                 code: "REPLICA_DIFFERS".into(),

@@ -71,6 +71,7 @@ impl MetaState {
     /// Returns the changes after index `seen`, or `None` if some of them have been evicted.
     pub(crate) fn changes_after(&self, seen: LogIndex) -> Option<impl Iterator<Item = &Change>> {
         let complete = seen >= self.changelog.complete_after;
-        complete.then(|| self.changelog.ring.iter().filter(move |t| t.0 > seen).map(|t| &t.1))
+        let first = self.changelog.ring.partition_point(|(index, _)| *index <= seen);
+        complete.then(|| self.changelog.ring.range(first..).map(|(_, change)| change))
     }
 }

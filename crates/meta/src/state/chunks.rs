@@ -14,6 +14,7 @@
 //!         per member: varint drive index, varint (incarnation - smallest) * 4 + state
 //! ```
 
+use crate::state::layouts::LayoutRuns;
 use crate::state::model::DriveLocation;
 use arrayvec::ArrayVec;
 use proto::{
@@ -64,6 +65,10 @@ impl Chunks {
     pub fn unhealthy(&self) -> u32 {
         self.unhealthy
     }
+    /// Returns the desired number of copies.
+    pub(crate) fn copies(&self) -> u8 {
+        self.copies
+    }
     /// Returns the number of pages.
     pub fn pages(&self) -> u32 {
         u32::try_from(self.pages.len()).expect("chunk indexes are 32 bits")
@@ -101,6 +106,23 @@ impl Chunks {
             .get(page as usize)
             .and_then(|p| PageReader::new(&p.bytes))
             .is_some_and(|r| r.drives.iter().any(|h| h.drive == drive))
+    }
+
+    /// Returns the drives that have a replica of any chunk, in order, without decoding the chunks.
+    pub(crate) fn drives(&self) -> Vec<DriveId> {
+        let readers = self.pages.iter().filter_map(|page| PageReader::new(&page.bytes));
+        let mut drives: Vec<DriveId> =
+            readers.flat_map(|r| r.drives).map(|location| location.drive).collect();
+        drives.sort_unstable();
+        drives.dedup();
+        drives
+    }
+
+    /// Returns the layouts of all chunks.
+    pub(crate) fn layouts(&self) -> LayoutRuns {
+        let mut runs = LayoutRuns::default();
+        self.iter().for_each(|(_, config)| runs.push(&config, self.copies));
+        runs
     }
 
     /// Iterates over all chunks in order.

@@ -3,6 +3,7 @@
 //! The index is never stored. Command handlers update it together with the rows, and
 //! `MetaState::rebuild_index` derives it from scratch. `MetaState::check` verifies that both agree.
 
+use crate::state::layouts::Layouts;
 use proto::{BranchId, Configuration, DriveId, Generation, JobId, Map, NodeId, RequestId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +17,8 @@ pub(crate) struct Index {
     pub(crate) uses: BTreeMap<DriveId, BTreeMap<BranchId, u32>>,
     /// Replica counts by drive.
     pub(crate) replicas: BTreeMap<DriveId, u64>,
+    /// Chunk counts by layout and branch.
+    pub(crate) layouts: Layouts,
     /// Branches with an unhealthy chunk. Chunks whose records do not exist yet count as unhealthy.
     pub(crate) unhealthy: BTreeSet<BranchId>,
     /// The branches for which each node is assigned to run a maintenance session.

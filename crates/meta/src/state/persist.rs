@@ -7,6 +7,7 @@ use crate::state::MetaState;
 use crate::state::changelog::ChangeLog;
 use crate::state::chunks::Chunks;
 use crate::state::index::{self, Index};
+use crate::state::layouts::LayoutRuns;
 use crate::state::model::{JobState, PolicyId, SnapshotState, Volume};
 use crate::state::rows::{Key, LoadError, Row, Table};
 use proto::{BranchId, DriveId, VolumeId, compat};
@@ -219,7 +220,10 @@ impl MetaState {
                 return Err(LoadError::Inconsistent("a branch has too few chunks or no volume"));
             }
             for page in 0..chunks.pages() {
-                derived.add_all_replicas(*id, chunks.page(page).iter().map(|(_, c)| c));
+                let page = chunks.page(page);
+                let configs = || page.iter().map(|(_, config)| config);
+                derived.add_all_replicas(*id, configs());
+                derived.layouts.add(*id, LayoutRuns::of(configs(), chunks.copies()));
             }
             if chunks.unhealthy() > 0 {
                 derived.unhealthy.insert(*id);
@@ -385,6 +389,7 @@ impl MetaState {
         let mut fresh = self.clone();
         fresh.rebuild_index().expect("the rows are consistent");
         assert_eq!(fresh.index, self.index, "the index is out of date");
+        self.check_surveys();
     }
 }
 

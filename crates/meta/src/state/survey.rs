@@ -1,11 +1,12 @@
 //! Summarizes the redundancy of a branch, taking into account which drives are down.
 //!
 //! Only pages that have an unhealthy chunk or a drive that is down are decoded, so surveying a healthy branch
-//! is cheap.
+//! is cheap. The survey of the whole cluster decodes no page, because it uses the index of layouts.
 
 use crate::state::MetaState;
-use proto::{BranchId, ChunkIndex, Configuration, DriveId, MemberState, NodeId};
-use std::collections::{BTreeMap, BTreeSet};
+use crate::state::model::Branch;
+use proto::{BranchId, ChunkIndex, Configuration, DriveId, Member, MemberState};
+use std::collections::BTreeMap;
 
 /// The reason why a replica is not a healthy copy.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -39,73 +40,115 @@ pub(crate) struct Survey {
     pub(crate) faults: BTreeMap<(DriveId, Fault), u32>,
 }
 
+impl Survey {
+    fn new(row: &Branch) -> Survey {
+        Survey { min_usable: row.class.copies, ..Survey::default() }
+    }
+
+    /// Counts `chunks` chunks that have `good` usable replicas each.
+    fn count(&mut self, row: &Branch, good: u8, chunks: u32) {
+        let (copies, min) = (row.class.copies, row.min_in_force);
+        // The replicas needed after a node failure: `min_in_sync` if the class has a copy to spare, and at
+        // least one.
+        let need = min.min(copies.saturating_sub(1)).max(1);
+        let count_if = |condition: bool| if condition { chunks } else { 0 };
+        self.degraded += count_if(good < copies);
+        self.below_min += count_if(good < min);
+        self.single += count_if(good == 1 && min == 1 && copies > 1);
+        self.unavailable += count_if(good == 0);
+        self.fragile += count_if(good.saturating_sub(1) < need && copies > 1);
+        self.min_usable = self.min_usable.min(good);
+    }
+}
+
 impl MetaState {
     pub(crate) fn survey(&self, branch: BranchId) -> Survey {
         let (Some(row), Some(chunks)) = (self.branches.get(&branch), self.chunks.get(&branch)) else {
             return Survey::default();
         };
-        let copies = row.class.copies;
-        let mut survey = Survey { min_usable: copies, ..Survey::default() };
-        // The replicas needed after a node failure: `min_in_sync` if the class has a copy to spare, and at
-        // least one.
-        let need = row.min_in_force.min(copies.saturating_sub(1)).max(1);
-        if copies == 1 {
+        let mut survey = Survey::new(row);
+        if row.class.copies == 1 {
             survey.fragile = chunks.count();
         }
-        let down: Vec<DriveId> =
-            self.drives_of(branch).into_iter().filter(|(d, _)| self.drive_down(*d)).map(|(d, _)| d).collect();
+        let mut down = chunks.drives();
+        down.retain(|drive| self.drive_down(*drive));
         for page in 0..chunks.pages() {
             if chunks.page_unhealthy(page) == 0 && !down.iter().any(|d| chunks.page_has_drive(page, *d)) {
                 continue;
             }
             for (_, config) in chunks.page(page).into_iter().filter(|(_, config)| config.number.0 > 0) {
-                self.survey_chunk(&mut survey, &config, copies, row.min_in_force, need);
+                self.note_faults(&mut survey, &config, row.class.copies);
+                survey.count(row, self.usable_copies(&config), 1);
             }
         }
         survey
     }
 
-    fn survey_chunk(&self, survey: &mut Survey, config: &Configuration, copies: u8, min: u8, need: u8) {
-        let mut nodes: BTreeSet<NodeId> = BTreeSet::new();
+    /// Surveys every branch that has an unhealthy or a degraded chunk. The results lack the `faults`, and do not count
+    /// the chunks of a branch with one copy as fragile.
+    pub(crate) fn survey_all(&self) -> Vec<(BranchId, &Branch, Survey)> {
+        let mut counts = Vec::from_iter(self.index.unhealthy.iter().map(|branch| (*branch, u8::MAX, 0)));
+        for (layout, branches) in self.index.layouts.iter() {
+            let config = layout.example();
+            let good = self.usable_copies(&config);
+            if config.number.0 > 0 && good < layout.copies {
+                counts.extend(branches.iter().map(|(branch, chunks)| (*branch, good, *chunks)));
+            }
+        }
+        counts.sort_by_key(|(branch, ..)| *branch);
+        let survey = |counts: &[(BranchId, u8, u32)]| {
+            let (branch, row) = (counts[0].0, &self.branches[&counts[0].0]);
+            let mut survey = Survey::new(row);
+            counts.iter().for_each(|(_, good, chunks)| survey.count(row, *good, *chunks));
+            (branch, row, survey)
+        };
+        counts.chunk_by(|a, b| a.0 == b.0).map(survey).collect()
+    }
+
+    /// Checks that the survey of the cluster agrees with a count of all chunks.
+    pub(super) fn check_surveys(&self) {
+        let counts = |s: &Survey| (s.degraded, s.below_min, s.single, s.unavailable, s.min_usable);
+        let all = BTreeMap::from_iter(self.survey_all().into_iter().map(|(id, _, s)| (id, counts(&s))));
+        for (id, row) in &self.branches {
+            let indexed = all.get(id).copied().unwrap_or_else(|| counts(&Survey::new(row)));
+            let mut counted = Survey::new(row);
+            for (_, config) in self.chunks[id].iter().filter(|(_, config)| config.number.0 > 0) {
+                counted.count(row, self.usable_copies(&config), 1);
+            }
+            assert_eq!(indexed, counts(&counted), "{id}: the survey of the cluster is wrong");
+        }
+    }
+
+    /// Counts a chunk's usable replicas. Those on the same node count as one copy, because they fail together.
+    fn usable_copies(&self, config: &Configuration) -> u8 {
+        let is_usable = |member: &Member| member.in_sync() && !self.drive_down(member.location.drive);
+        let is_first = |(i, member): &(usize, &Member)| {
+            let earlier = &config.members[..*i];
+            is_usable(member)
+                && !earlier.iter().any(|m| m.location.node == member.location.node && is_usable(m))
+        };
+        u8::try_from(config.members.iter().enumerate().filter(is_first).count()).expect("few members")
+    }
+
+    fn note_faults(&self, survey: &mut Survey, config: &Configuration, copies: u8) {
         for member in &config.members {
-            let down = self.drive_down(member.location.drive);
             let fault = match member.state {
-                MemberState::Stale => Some(Fault::Stale),
-                _ if down => Some(Fault::Down),
-                MemberState::Leaving => Some(Fault::Leaving),
-                MemberState::InSync => None,
+                MemberState::Stale => Fault::Stale,
+                _ if self.drive_down(member.location.drive) => Fault::Down,
+                MemberState::Leaving => Fault::Leaving,
+                MemberState::InSync => continue,
             };
-            if let Some(fault) = fault {
-                *survey.faults.entry((member.location.drive, fault)).or_default() += 1;
-            }
-            if member.in_sync() && !down {
-                nodes.insert(member.location.node);
-            }
+            *survey.faults.entry((member.location.drive, fault)).or_default() += 1;
         }
         if config.members.len() < usize::from(copies) {
             *survey.faults.entry((DriveId(0), Fault::Missing)).or_default() += 1;
         }
-        // Replicas on the same node count as one copy, because they fail together.
-        let good = u8::try_from(nodes.len()).expect("few members");
-        let after_loss = good.saturating_sub(1);
-        survey.degraded += u32::from(good < copies);
-        survey.below_min += u32::from(good < min);
-        survey.single += u32::from(good == 1 && min == 1 && copies > 1);
-        survey.unavailable += u32::from(good == 0);
-        survey.fragile += u32::from(after_loss < need && copies > 1);
-        survey.min_usable = survey.min_usable.min(good);
     }
 
-    /// Returns the drives that store the branch, each with its number of replicas.
-    pub(crate) fn drives_of(&self, branch: BranchId) -> Vec<(DriveId, u32)> {
-        self.index.uses.iter().filter_map(|(d, u)| Some((*d, *u.get(&branch)?))).collect()
-    }
-
-    /// Returns the branches that have an unhealthy chunk or a replica on a drive that is down.
-    pub(crate) fn possibly_degraded(&self) -> BTreeSet<BranchId> {
-        let down = self.drives.keys().filter(|d| self.drive_down(**d));
-        let on_down = down.filter_map(|d| self.index.uses.get(d)).flat_map(BTreeMap::keys);
-        self.index.unhealthy.iter().chain(on_down).copied().collect()
+    /// Returns the drives that store the branch, in order, each with its number of replicas.
+    pub fn drives_of(&self, branch: BranchId) -> Vec<(DriveId, u32)> {
+        let drives = self.chunks.get(&branch).into_iter().flat_map(|chunks| chunks.drives());
+        drives.filter_map(|drive| Some((drive, *self.index.uses.get(&drive)?.get(&branch)?))).collect()
     }
 
     /// Returns whether the branch is ready and every chunk has all its copies in-sync on drives that are up.

@@ -1,15 +1,16 @@
 //! Predicts whether missing replicas can be rebuilt on other nodes.
 //!
 //! Status output uses this so that it does not announce a rebuild that cannot happen. It applies the same
-//! per-chunk test as the planner.
+//! test as the planner, but once for all chunks with the same layout and placement.
 
-use crate::leader::planner::relocate::Placers;
+use crate::leader::planner::relocate::{Placers, Relocation};
 use crate::leader::planner::{ChunkAssessment, DriveConditions};
 use crate::leader::requests::nodes_and_zones;
 use crate::leader::service::Service;
 use crate::state::MetaState;
+use crate::state::chunks::is_healthy;
 use proto::{BranchId, DriveId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The demand for new replicas, and the part of it that cannot be met.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -38,37 +39,43 @@ impl Capacity {
 }
 
 impl Service {
-    /// Assesses the given branches as if the `lost` drives were out. If `lost` is empty, assesses the
-    /// replicas that are missing now.
+    /// Assesses the chunks of one branch, or else of all branches, as if the `lost` drives were out. If `lost` is
+    /// empty, assesses the replicas that are missing now.
     pub(crate) fn capacity_without(
         &self,
         state: &MetaState,
         conditions: &DriveConditions,
         lost: &BTreeSet<DriveId>,
-        branches: &BTreeSet<BranchId>,
+        only: Option<BranchId>,
     ) -> Capacity {
         let out = conditions.out.union(lost).copied().collect();
         let without = DriveConditions { out, mass_failure: false, ..conditions.clone() };
         let mut placers = Placers::new(self.candidates(state, 1));
         let mut capacity = Capacity::default();
-        for branch in branches {
-            let (Some(row), Some(chunks)) = (state.branches().get(branch), state.chunks(*branch)) else {
+        for (layout, branches) in state.index.layouts.iter() {
+            let is_affected = match lost.is_empty() {
+                true => !is_healthy(&layout.example(), layout.copies),
+                false => layout.drives().any(|drive| lost.contains(&drive)),
+            };
+            if !is_affected {
                 continue;
+            }
+            let config = layout.example();
+            let groups = match only {
+                Some(branch) => Vec::from_iter(branches.get(&branch).map(|chunks| (branch, *chunks))),
+                None => group_alike(state, branches),
             };
-            let (placer, without) = (placers.of(state, *branch), without.for_branch(state, *branch));
-            let concerns = |p: &u32| match lost.is_empty() {
-                true => chunks.page_unhealthy(*p) > 0,
-                false => lost.iter().any(|d| chunks.page_has_drive(*p, *d)),
-            };
-            for (_, c) in (0..chunks.pages()).filter(concerns).flat_map(|p| chunks.page(p)) {
-                let hit = lost.is_empty() || c.members.iter().any(|m| lost.contains(&m.location.drive));
-                let assessment = ChunkAssessment::of(&c, row.class.copies, &without);
-                if !hit || !assessment.missing || assessment.reassignment.is_some() {
+            for (branch, chunks) in groups {
+                let assessment =
+                    ChunkAssessment::of(&config, layout.copies, &without.for_branch(state, branch));
+                if !assessment.missing || assessment.reassignment.is_some() {
                     continue;
                 }
-                capacity.chunks += 1;
+                capacity.chunks = capacity.chunks.saturating_add(chunks);
                 let (kept, _) = nodes_and_zones(state, &assessment.kept);
-                capacity.unplaceable += u32::from(!placer.has_candidate(&kept, |d| c.member(d).is_none()));
+                if !placers.of(state, branch).has_candidate(&kept, |d| config.member(d).is_none()) {
+                    capacity.unplaceable = capacity.unplaceable.saturating_add(chunks);
+                }
             }
         }
         capacity
@@ -84,8 +91,21 @@ impl Service {
         if lost.is_empty() {
             return Capacity::default();
         }
-        let uses = lost.iter().filter_map(|d| state.index.uses.get(d));
-        let branches: BTreeSet<BranchId> = uses.flat_map(|u| u.keys().copied()).collect();
-        self.capacity_without(state, conditions, lost, &branches)
+        self.capacity_without(state, conditions, lost, None)
     }
+}
+
+/// Sums the chunks of the branches that the planner treats alike. Returns one branch of each group with the sum.
+fn group_alike(state: &MetaState, chunks: &BTreeMap<BranchId, u32>) -> Vec<(BranchId, u32)> {
+    let (has_placements, has_moves) = (state.has_placements(), !state.index.moves.is_empty());
+    let mut groups = BTreeMap::new();
+    for (&branch, &count) in chunks {
+        let key = has_placements.then(|| {
+            let is_relocating = has_moves && Relocation::of(state, branch).is_some();
+            (state.stored_placement(branch), is_relocating.then_some(branch))
+        });
+        let (_, sum) = groups.entry(key).or_insert((branch, 0_u32));
+        *sum = sum.saturating_add(count);
+    }
+    groups.into_values().collect()
 }

@@ -8,12 +8,13 @@
 //! Branches are queued when the change log mentions them, and by a periodic scan. For each one, `plan_branch`
 //! assigns a maintenance session if needed, and then adds or removes replicas according to a
 //! `ChunkAssessment`. The session copies the data. Every command carries the state that the planner saw, so
-//! an outdated plan has no effect.
+//! an outdated plan has no effect. Where a limit makes work wait, `priority` decides the order.
 
 mod balance;
 pub(super) mod capacity;
 mod loads;
 pub mod placement;
+mod priority;
 mod provision;
 pub(super) mod relocate;
 mod versions;
@@ -21,6 +22,7 @@ mod versions;
 use crate::api::command::{Op, PlaceItem, PruneItem};
 use crate::leader::planner::balance::Balance;
 use crate::leader::planner::placement::Placer;
+use crate::leader::planner::priority::{SessionQueue, fewest_copies_first};
 use crate::leader::planner::relocate::{Placers, Relocation};
 use crate::leader::requests::nodes_and_zones;
 use crate::leader::service::{ProposalKey, Service};
@@ -28,12 +30,11 @@ use crate::leader::status::progress::ResyncWatchdog;
 use crate::state::MetaState;
 use crate::state::apply::volume::{ASSIGNED_MAX, ASSIGNED_MAX_AWAITED};
 use crate::state::changelog::Change;
-use crate::state::chunks::is_healthy;
 use crate::state::model::{Branch, Phase};
 use proto::control::SessionKind;
 use proto::limits::MEMBERS_MAX;
 use proto::{
-    BranchId, ChunkIndex, Configuration, DriveId, LogIndex, Member, MemberState, NodeId, Span, Time,
+    BranchId, ChunkIndex, Configuration, DriveId, LogIndex, Map, Member, MemberState, NodeId, Span, Time,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -82,6 +83,7 @@ pub(crate) struct Planner {
     guest_lost_at: BTreeMap<BranchId, Time>,
     /// The branches for which a request needs a session, and when it asked.
     wanted: BTreeMap<BranchId, Time>,
+    sessions: SessionQueue,
     pub(crate) balance: Balance,
     watchdog: ResyncWatchdog,
     versions: versions::MixedVersions,
@@ -199,6 +201,7 @@ impl Service {
         }
         self.planner.next_check = self.now + QUEUE_INTERVAL;
         self.forget(state);
+        self.assign_queued(state);
         if self.is_busy(state) {
             self.planner.next_scan = self.planner.next_scan.min(self.now + SCAN_INTERVAL);
         }
@@ -312,6 +315,7 @@ impl Service {
         conditions: &DriveConditions,
         placer: &mut Placer,
     ) {
+        self.planner.sessions.remove(branch);
         let Some(row) = state.branches().get(&branch).filter(|_| !state.is_frozen(branch)) else { return };
         if state.raised_copies(branch).is_some() {
             self.propose_internal(ProposalKey::Branch(branch), Op::CopiesRaise { branch });
@@ -329,7 +333,10 @@ impl Service {
         }
         let Some(kind) = served else {
             self.planner.watchdog.end(branch);
-            return self.assign(state, branch, row);
+            return match row.assigned.is_some() || has_higher_limit(row) {
+                true => self.assign(state, branch, row),
+                false => self.queue_for_session(state, branch, row, conditions),
+            };
         };
         let stalled = self.resync_is_stalled(state, branch, row, conditions);
         let elsewhere = stalled.then(|| DriveConditions { stalled, ..conditions.clone() });
@@ -454,18 +461,16 @@ impl Service {
     /// Chooses a node that is up, preferring nodes that store the branch and then those with the fewest
     /// assignments. The current assignee is chosen again only if there is no alternative.
     fn choose_assignee(&self, state: &MetaState, branch: BranchId, row: &Branch) -> Option<NodeId> {
-        let holders: BTreeSet<NodeId> = state
-            .drives()
-            .iter()
-            .filter(|(d, _)| state.index.uses.get(*d).is_some_and(|u| u.contains_key(&branch)))
-            .map(|(_, d)| d.node)
-            .collect();
+        let drives = state.drives_of(branch).into_iter().filter_map(|(drive, _)| state.drives().get(&drive));
+        let holders: BTreeSet<NodeId> = drives.map(|drive| drive.node).collect();
+        let mut reserved: Map<NodeId, usize> = Map::default();
+        for (node, _) in self.planner.assigned.values() {
+            *reserved.entry(*node).or_default() += 1;
+        }
         let load = |n: &NodeId| {
-            let reserved = self.planner.assigned.values().filter(|(p, _)| p == n).count();
-            state.index.assigned.get(n).map_or(0, BTreeSet::len).max(reserved)
+            state.index.assigned.get(n).map_or(0, BTreeSet::len).max(reserved.get(n).copied().unwrap_or(0))
         };
-        let awaited = row.pending_placement().is_some() || row.sealing.is_some_and(|s| !s.drained);
-        let limit = if awaited { ASSIGNED_MAX_AWAITED } else { ASSIGNED_MAX };
+        let limit = if has_higher_limit(row) { ASSIGNED_MAX_AWAITED } else { ASSIGNED_MAX };
         state
             .nodes()
             .iter()
@@ -487,40 +492,32 @@ impl Service {
     ) {
         let Some(chunks) = state.chunks(branch) else { return };
         let copies = row.class.copies;
-        let sets = placer.copysets(copies);
         let (mut place, mut prune) = (Vec::new(), Vec::new());
         let mut resyncing = 0;
-        for page in pages_to_check(state, branch, conditions) {
-            for (chunk, config) in chunks.page(page) {
-                if is_healthy(&config, copies)
-                    && !config.members.iter().any(|m| conditions.out.contains(&m.location.drive))
-                {
-                    continue;
-                }
-                let assessed = ChunkAssessment::of(&config, copies, conditions);
-                resyncing += usize::from(assessed.resyncing);
-                if let Some(drive) = assessed.surplus {
+        let pages = pages_to_check(state, branch, conditions);
+        // A chunk counts towards the limit only for those that follow it, so one with fewer copies need not wait.
+        for (chunk, config) in fewest_copies_first(chunks, copies, &pages, conditions) {
+            let assessed = ChunkAssessment::of(&config, copies, conditions);
+            resyncing += usize::from(assessed.resyncing);
+            if let Some(drive) = assessed.surplus {
+                prune.push(PruneItem { chunk, from: config.number, drive });
+            } else if let Some((drive, replaces)) = assessed.reassignment.filter(|_| place.len() < ITEMS_MAX)
+            {
+                place.push(PlaceItem { chunk, from: config.number, drive, replaces });
+            } else if let Some(drive) = assessed.evictable.filter(|_| assessed.missing && !assessed.can_grow)
+            {
+                let (kept, _) = nodes_and_zones(state, &assessed.kept);
+                if placer.has_candidate(&kept, |d| config.member(d).is_none()) {
                     prune.push(PruneItem { chunk, from: config.number, drive });
-                } else if let Some((drive, replaces)) =
-                    assessed.reassignment.filter(|_| place.len() < ITEMS_MAX)
-                {
-                    place.push(PlaceItem { chunk, from: config.number, drive, replaces });
-                } else if let Some(drive) =
-                    assessed.evictable.filter(|_| assessed.missing && !assessed.can_grow)
-                {
-                    let (kept, _) = nodes_and_zones(state, &assessed.kept);
-                    if placer.has_candidate(&kept, |d| config.member(d).is_none()) {
-                        prune.push(PruneItem { chunk, from: config.number, drive });
-                    }
-                } else if assessed.missing
-                    && assessed.can_grow
-                    && resyncing < RESYNCING_MAX
-                    && place.len() < ITEMS_MAX
-                {
-                    let item = place_one(state, chunk, &config, &assessed, &sets, placer);
-                    resyncing += usize::from(item.is_some());
-                    place.extend(item);
                 }
+            } else if assessed.missing
+                && assessed.can_grow
+                && resyncing < RESYNCING_MAX
+                && place.len() < ITEMS_MAX
+            {
+                let item = place_one(state, chunk, &config, &assessed, copies, placer);
+                resyncing += usize::from(item.is_some());
+                place.extend(item);
             }
             if prune.len() >= ITEMS_MAX {
                 break;
@@ -544,13 +541,18 @@ fn is_awaited(state: &MetaState, branch: BranchId) -> bool {
     })
 }
 
+/// Returns whether the branch's session would create or seal it. Nodes accept such sessions beyond their usual limit.
+fn has_higher_limit(row: &Branch) -> bool {
+    row.pending_placement().is_some() || row.sealing.is_some_and(|s| !s.drained)
+}
+
 /// Chooses a drive for one more replica of a chunk.
 fn place_one(
     state: &MetaState,
     chunk: ChunkIndex,
     config: &Configuration,
     assessed: &ChunkAssessment,
-    sets: &BTreeSet<Vec<NodeId>>,
+    copies: u8,
     placer: &mut Placer,
 ) -> Option<PlaceItem> {
     let all: Vec<DriveId> = config.members.iter().map(|m| m.location.drive).collect();
@@ -558,8 +560,8 @@ fn place_one(
     zones.retain(|z| !z.is_empty());
     // Prefer a node without any member. Otherwise use a node whose member is about to be removed.
     let (every, _) = nodes_and_zones(state, &all);
-    let apart = placer.place_replica(sets, &every, &zones, &all);
-    let drive = apart.or_else(|| placer.place_replica(sets, &kept, &zones, &all))?;
+    let apart = placer.place_replica(copies, &every, &zones, &all);
+    let drive = apart.or_else(|| placer.place_replica(copies, &kept, &zones, &all))?;
     // If the node already has an in-sync member, the new replica replaces that one.
     let node = state.drives().get(&drive)?.node;
     let colocated = config.members.iter().find(|m| m.state == MemberState::InSync && m.location.node == node);

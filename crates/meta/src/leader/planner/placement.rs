@@ -5,7 +5,8 @@
 //!
 //! Only a small number of node combinations, the *copysets*, is used. If a large cluster used every
 //! combination, any three simultaneous node failures would lose some chunk. The copysets are sliding windows
-//! over two rings of nodes in hash order, so adding or removing a node changes only the copysets near it. The
+//! over a few rings of nodes in hash order, so adding or removing a node changes only the copysets near it. A
+//! larger cluster has more rings, so that more nodes share the work of a rebuild (`docs/scale.md`). The
 //! next chunk goes to the copyset whose fullest drive has the most free space per replica.
 //!
 //! Adjacent chunks share their drives in runs of a few GiB. When a session writes to fewer drives, more
@@ -16,8 +17,9 @@ use crate::api::command::Plan;
 use proto::{DriveId, NodeId};
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
-/// The number of rings. Each ring gives a node `2 * copies - 2` neighbors.
-const RINGS: u64 = 2;
+/// The bounds on the number of rings. Each ring gives a node `2 * copies - 2` neighbors.
+const RINGS_MIN: u32 = 2;
+const RINGS_MAX: u32 = 8;
 /// The maximum size of a run of adjacent chunks on the same drives.
 const RUN_BYTES: u64 = 4 << 30;
 /// A run is also limited to `1 / RUN_SHARE` of the free space of the fullest drive.
@@ -64,6 +66,8 @@ pub struct Placer {
     nodes: BTreeMap<NodeId, Vec<usize>>,
     /// If zones are strict, the zone of every node, including those without a candidate.
     strict_zones: Option<BTreeMap<NodeId, String>>,
+    /// For each number of copies, the copysets of each node that a replacement may complete. Filled on demand.
+    sets_by_node: BTreeMap<u8, BTreeMap<NodeId, Vec<Vec<NodeId>>>>,
 }
 
 impl Placer {
@@ -75,13 +79,13 @@ impl Placer {
         for (i, c) in candidates.iter().enumerate() {
             nodes.entry(c.node).or_default().push(i);
         }
-        Placer { candidates, nodes, strict_zones: None }
+        Placer { candidates, nodes, strict_zones: None, sets_by_node: BTreeMap::new() }
     }
 
     /// Forbids two replicas of a chunk in one zone. `zones` has the zone of every node of the cluster.
     #[must_use]
     pub fn with_strict_zones(self, zones: BTreeMap<NodeId, String>) -> Placer {
-        Placer { strict_zones: Some(zones), ..self }
+        Placer { strict_zones: Some(zones), sets_by_node: BTreeMap::new(), ..self }
     }
 
     /// Returns whether the node may hold a replica beside those on the nodes `others`.
@@ -112,26 +116,51 @@ impl Placer {
 
     /// Returns the copysets: the sorted sets of nodes that may store a chunk together.
     pub fn copysets(&self, copies: u8) -> BTreeSet<Vec<NodeId>> {
-        let zoned = self.use_zones(copies);
-        let mut sets = BTreeSet::new();
-        for ring in 0..RINGS {
-            let mut order: Vec<NodeId> = self.nodes.keys().copied().collect();
-            order.sort_by_key(|n| (mix(ring, u64::from(n.0)), *n));
+        self.windows(copies, rings_for(self.nodes.len()))
+    }
+
+    fn windows(&self, copies: u8, rings: u32) -> BTreeSet<Vec<NodeId>> {
+        let (zoned, copies) = (self.use_zones(copies), usize::from(copies));
+        let mut order: Vec<(NodeId, &str)> =
+            self.nodes.keys().map(|node| (*node, self.zone(*node))).collect();
+        let mut sets = Vec::new();
+        for ring in 0..rings {
+            order.sort_by_cached_key(|(node, _)| (mix(ring.into(), node.0.into()), *node));
             for start in 0..order.len() {
-                let mut set: Vec<NodeId> = Vec::new();
-                for node in order.iter().cycle().skip(start).take(order.len()) {
-                    let apart = !zoned || set.iter().all(|s| self.zone(*s) != self.zone(*node));
-                    if apart && set.len() < usize::from(copies) {
+                let (mut set, mut zones) = (Vec::new(), Vec::new());
+                for (node, zone) in order[start..].iter().chain(&order[..start]) {
+                    if set.len() == copies {
+                        break;
+                    }
+                    if !zones.contains(zone) {
                         set.push(*node);
+                        zones.extend(zoned.then_some(*zone));
                     }
                 }
-                if set.len() == usize::from(copies) {
+                if set.len() == copies {
                     set.sort_unstable();
-                    sets.insert(set);
+                    sets.push(set);
                 }
             }
         }
-        sets
+        BTreeSet::from_iter(sets)
+    }
+
+    /// Returns the nodes of those copysets that contain at least `shared` of the nodes `others`, and at least one.
+    fn neighbors(&mut self, copies: u8, others: &[NodeId], shared: usize) -> BTreeSet<NodeId> {
+        if !self.sets_by_node.contains_key(&copies) {
+            // Up to a third of the nodes are down during a rebuild. The chunks were placed on the rings of all nodes.
+            let mut by_node: BTreeMap<NodeId, Vec<Vec<NodeId>>> = BTreeMap::new();
+            for set in self.windows(copies, rings_for(self.nodes.len() * 3 / 2)) {
+                set.iter().for_each(|node| by_node.entry(*node).or_default().push(set.clone()));
+            }
+            self.sets_by_node.insert(copies, by_node);
+        }
+        let sets = others.iter().filter_map(|node| self.sets_by_node[&copies].get(node)).flatten();
+        sets.filter(|set| others.iter().filter(|node| set.contains(node)).count() >= shared)
+            .flatten()
+            .copied()
+            .collect()
     }
 
     /// Returns the number of adjacent chunks that share their drives.
@@ -163,13 +192,17 @@ impl Placer {
         }
         let groups = self.groups(&sets);
         let run = self.run(chunk_bytes);
-        let mut heap: BinaryHeap<((u64, u64), std::cmp::Reverse<u16>)> =
-            groups.iter().zip(0u16..).map(|(g, i)| (self.group_score(g), std::cmp::Reverse(i))).collect();
+        let mut heap: BinaryHeap<((u64, u64), std::cmp::Reverse<usize>)> =
+            groups.iter().zip(0..).map(|(g, i)| (self.group_score(g), std::cmp::Reverse(i))).collect();
         let mut plan = Plan::default();
-        let mut numbers: BTreeMap<u16, u16> = BTreeMap::new();
+        let mut numbers: BTreeMap<usize, u16> = BTreeMap::new();
         while plan.chunks.len() < chunks as usize {
-            let (queued_score, std::cmp::Reverse(i)) = heap.pop().expect("every popped group is pushed back");
-            let group = &groups[usize::from(i)];
+            let (queued_score, std::cmp::Reverse(i)) = heap.pop().expect("every group in use is pushed back");
+            if plan.groups.len() == usize::from(u16::MAX) && !numbers.contains_key(&i) {
+                // The plan cannot number any more groups.
+                continue;
+            }
+            let group = &groups[i];
             let now = self.group_score(group);
             if now < queued_score {
                 // Another group has added load to these drives since the score was computed.
@@ -252,13 +285,12 @@ impl Placer {
     fn groups(&self, sets: &[Vec<NodeId>]) -> Vec<Vec<usize>> {
         let mut groups = Vec::new();
         for set in sets {
-            let max = set.iter().map(|n| self.nodes[n].len()).max().unwrap_or(0);
-            for k in 0..max {
-                let group = set.iter().map(|n| self.nodes[n][k % self.nodes[n].len()]).collect();
+            let nodes = Vec::from_iter(set.iter().map(|node| &self.nodes[node]));
+            for k in 0..nodes.iter().map(|drives| drives.len()).max().unwrap_or(0) {
+                let group = nodes.iter().map(|drives| drives[k % drives.len()]).collect();
                 groups.push(group);
             }
         }
-        groups.truncate(usize::from(u16::MAX));
         groups
     }
 
@@ -275,26 +307,26 @@ impl Placer {
     /// `zones`, completes a copyset, and has the best score.
     pub fn place_replica(
         &mut self,
-        sets: &BTreeSet<Vec<NodeId>>,
+        copies: u8,
         others: &[NodeId],
         zones: &[String],
         excluded: &[DriveId],
     ) -> Option<DriveId> {
-        let near = sets.iter().filter(|s| others.iter().filter(|o| s.contains(o)).count() + 1 >= s.len());
-        self.place_among(&near.flatten().copied().collect(), others, zones, excluded)
+        let neighbors = self.neighbors(copies, others, usize::from(copies).saturating_sub(1));
+        self.place_among(&neighbors, others, zones, excluded)
     }
 
     /// Like [`Placer::place_replica`] for a chunk that may need several more replicas. It prefers the nodes that share
     /// a copyset with all of `others`.
     pub(crate) fn place_towards_copyset(
         &mut self,
-        sets: &BTreeSet<Vec<NodeId>>,
+        copies: u8,
         others: &[NodeId],
         zones: &[String],
         excluded: &[DriveId],
     ) -> Option<DriveId> {
-        let near = sets.iter().filter(|s| others.iter().all(|o| s.contains(o)));
-        self.place_among(&near.flatten().copied().collect(), others, zones, excluded)
+        let neighbors = self.neighbors(copies, others, others.len());
+        self.place_among(&neighbors, others, zones, excluded)
     }
 
     /// Accounts for one more replica on the drive.
@@ -304,22 +336,23 @@ impl Placer {
 
     fn place_among(
         &mut self,
-        neighbours: &BTreeSet<NodeId>,
+        neighbors: &BTreeSet<NodeId>,
         others: &[NodeId],
         zones: &[String],
         excluded: &[DriveId],
     ) -> Option<DriveId> {
-        let best = self
-            .candidates
-            .iter()
-            .filter(|c| self.is_apart(c.node, others) && !excluded.contains(&c.drive))
-            .max_by_key(|c| {
-                let apart = c.zone.is_empty() || !zones.contains(&c.zone);
-                (apart, neighbours.contains(&c.node), c.score(), std::cmp::Reverse(c.drive))
-            })?
-            .drive;
-        self.add_load(best);
-        Some(best)
+        let rank = |i: usize| {
+            let c = &self.candidates[i];
+            let apart = c.zone.is_empty() || !zones.contains(&c.zone);
+            (self.is_apart(c.node, others) && !excluded.contains(&c.drive))
+                .then(|| (apart, neighbors.contains(&c.node), c.score(), std::cmp::Reverse(c.drive), i))
+        };
+        // A neighbor in another zone outranks all other drives, which then need not be examined.
+        let near = neighbors.iter().flat_map(|node| &self.nodes[node]).filter_map(|i| rank(*i)).max();
+        let anywhere = || (0..self.candidates.len()).filter_map(rank).max();
+        let (.., best) = near.filter(|(apart, ..)| *apart).or_else(anywhere)?;
+        self.candidates[best].load += 1;
+        Some(self.candidates[best].drive)
     }
 
     /// Returns whether a `usable` candidate exists that is apart from the nodes `others`.
@@ -346,6 +379,12 @@ fn same_drives(
     locations.sort_by_key(|(n, _)| Some(*n) != prefer);
     locations.truncate(usize::from(copies));
     (locations.len() == usize::from(copies)).then(|| locations.into_iter().map(|(_, d)| d).collect())
+}
+
+/// Returns the number of rings: two for up to 15 nodes, and one more each time the cluster doubles. A new ring only
+/// adds copysets, so no data has to move.
+fn rings_for(nodes: usize) -> u32 {
+    nodes.max(1).ilog2().saturating_sub(1).clamp(RINGS_MIN, RINGS_MAX)
 }
 
 /// Hashes a node ID to its position in a ring (the SplitMix64 finalizer). Changing this changes all copysets.
@@ -429,9 +468,33 @@ mod tests {
     #[test]
     fn copysets_are_few_and_stable_when_a_node_is_added() {
         let before = Placer::new(cluster(100)).copysets(3);
-        assert!(before.len() <= 200, "{}", before.len());
+        assert!(before.len() <= 500, "{}", before.len());
         let after = Placer::new(cluster(101)).copysets(3);
-        assert!(after.intersection(&before).count() >= before.len() - 6);
+        assert!(after.intersection(&before).count() >= before.len() - 10);
+    }
+
+    #[test]
+    fn a_node_of_a_larger_cluster_has_more_neighbors_and_keeps_its_copysets() {
+        let neighbors = |nodes| {
+            let sets = Placer::new(cluster(nodes)).copysets(3);
+            BTreeSet::from_iter(sets.iter().filter(|set| set.contains(&NodeId(1))).flatten()).len() - 1
+        };
+        assert!(neighbors(15) <= 8 && neighbors(100) > 16 && neighbors(1000) > 28);
+        let (before, after) = (Placer::new(cluster(63)).copysets(3), Placer::new(cluster(64)).copysets(3));
+        assert!(before.difference(&after).count() <= 8, "the new ring only adds copysets");
+    }
+
+    #[test]
+    fn replacements_keep_to_the_copysets_when_a_failure_removes_a_ring() {
+        let all = cluster(64);
+        let mut survivors = Placer::new(all[1..].to_vec());
+        let allowed = survivors.windows(3, rings_for(64));
+        for set in Placer::new(all.clone()).copysets(3).iter().filter(|set| set[0] == NodeId(1)) {
+            let drive = survivors.place_replica(3, &set[1..], &[], &[]).unwrap();
+            let mut now = vec![set[1], set[2], node_of(&all, drive)];
+            now.sort_unstable();
+            assert!(allowed.contains(&now), "{now:?}");
+        }
     }
 
     #[test]
@@ -440,16 +503,15 @@ mod tests {
         let sets = Placer::new(all.clone()).copysets(3);
         for set in &sets {
             let mut placer = Placer::new(all.clone());
-            let drive = placer.place_replica(&sets, &set[..2], &[], &[]).unwrap();
+            let drive = placer.place_replica(3, &set[..2], &[], &[]).unwrap();
             let mut now = vec![set[0], set[1], node_of(&all, drive)];
             now.sort_unstable();
             assert!(sets.contains(&now), "{now:?}");
         }
         let mut three = Placer::new(cluster(3));
-        let sets = three.copysets(3);
         let all = [NodeId(1), NodeId(2), NodeId(3)];
-        assert_eq!(three.place_replica(&sets, &all, &[], &[]), None);
-        assert_eq!(three.place_replica(&sets, &all[..2], &[], &[DriveId(3)]), None, "the drive is excluded");
+        assert_eq!(three.place_replica(3, &all, &[], &[]), None);
+        assert_eq!(three.place_replica(3, &all[..2], &[], &[DriveId(3)]), None, "the drive is excluded");
         assert!(!three.has_candidate(&all, |_| true) && three.has_candidate(&all[..2], |_| true));
     }
 

@@ -121,10 +121,10 @@ impl<'a> Relocation<'a> {
     pub(crate) fn choose(&self, placer: &mut Placer, max: usize) -> Vec<PlaceItem> {
         let (state, row) = (self.state, &self.state.branches()[&self.branch]);
         let Some(chunks) = state.chunks(self.branch) else { return Vec::new() };
-        let (sets, run) = (placer.copysets(row.class.copies), placer.run(row.geometry.chunk_bytes()));
+        let (copies, run) = (row.class.copies, placer.run(row.geometry.chunk_bytes()));
         let mut items: Vec<PlaceItem> = Vec::new();
         let mut previous = (usize::MAX, Vec::new());
-        for (chunk, config) in chunks.iter().filter(|(_, config)| is_healthy(config, row.class.copies)) {
+        for (chunk, config) in chunks.iter().filter(|(_, config)| is_healthy(config, copies)) {
             if items.len() >= max {
                 break;
             }
@@ -143,7 +143,9 @@ impl<'a> Relocation<'a> {
             }
             let kept = Vec::from_iter(group.1.iter().copied().filter(|drive| !moving.contains(drive)));
             let (nodes, zones) = nodes_and_zones(state, &kept);
-            let Some(drive) = placer.place_towards_copyset(&sets, &nodes, &zones, &group.1) else { continue };
+            let Some(drive) = placer.place_towards_copyset(copies, &nodes, &zones, &group.1) else {
+                continue;
+            };
             // Replacing the replica on the same node, or else in the same zone, keeps the copies apart meanwhile.
             let node = |drive: DriveId| state.drives()[&drive].node;
             let distance =

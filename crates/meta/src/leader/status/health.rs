@@ -75,8 +75,10 @@ impl Service {
             checks,
             nodes: count(state.nodes().len()),
             nodes_up: count(state.nodes().values().filter(|n| n.down.is_none()).count()),
-            drives: count(state.drives().len()),
-            drives_up: count(state.drives().keys().filter(|d| !state.drive_down(**d)).count()),
+            drives: count(state.whole_drives().count()),
+            drives_up: count(
+                state.whole_drives().filter(|d| state.slices_of(*d).all(|s| !state.drive_down(s))).count(),
+            ),
             volumes: count(state.volumes().len()),
             volumes_unhealthy: totals.degraded_listed,
             capacity,
@@ -84,26 +86,23 @@ impl Service {
             provisioned: total(state.branches().values().map(|b| b.geometry.size)),
             resync_left: totals.left,
             resync_rate: totals.rate,
+            rebuild_pace: state.settings().rebuild_pace().as_str().to_owned(),
+            rebuild_share_percent: self.rebuild_share_percent(state),
         })
     }
 
     fn totals(&self, state: &MetaState, conditions: &DriveConditions) -> Totals {
         let mut totals =
             Totals { fragile: state.branches().values().any(|b| b.class.copies == 1), ..Totals::default() };
-        let possibly_degraded = state.possibly_degraded();
-        let down: BTreeSet<DriveId> =
-            state.drives().keys().filter(|d| state.drive_down(**d)).copied().collect();
-        totals.room = self.capacity_without(state, conditions, &down, &possibly_degraded);
-        let listed: BTreeSet<BranchId> = state.volumes().values().map(|volume| volume.branch).collect();
-        for branch in possibly_degraded {
-            let survey = state.survey(branch);
+        totals.room = self.capacity_without(state, conditions, &conditions.down, None);
+        for (branch, row, survey) in state.survey_all() {
+            let is_listed = state.volumes().get(&row.volume).is_some_and(|volume| volume.branch == branch);
             totals.degraded += u32::from(survey.degraded > 0);
-            totals.degraded_listed += u32::from(survey.degraded > 0 && listed.contains(&branch));
+            totals.degraded_listed += u32::from(survey.degraded > 0 && is_listed);
             totals.unavailable += u32::from(survey.unavailable > 0);
             totals.waiting += u32::from(survey.below_min > 0 && survey.unavailable == 0);
             totals.single.extend((survey.single > 0).then(|| state.branch_name(branch)));
             totals.fragile |= survey.fragile > 0;
-            let row = &state.branches()[&branch];
             totals.since = totals.since.into_iter().chain(row.unhealthy_since).min();
             if let Some(status) = self.session_status(branch, row) {
                 totals.left += status.resync_left;
@@ -195,15 +194,18 @@ impl Service {
             }
             let left = self.seconds_until_out(state, node.down_uptime_ms);
             let drives = state.drives().iter().filter(|(_, d)| d.node == *id).map(|(d, _)| *d).collect();
-            let room = self.capacity_to_evacuate(state, conditions, &drives);
+            let room =
+                (!conditions.mass_failure).then(|| self.capacity_to_evacuate(state, conditions, &drives));
             let plan = match left {
                 0 => "rebuilding its replicas on other nodes".to_owned(),
                 s => format!("rebuild on other nodes starts in {s} s unless it returns"),
             };
-            let action = match (conditions.mass_failure, room.chunks) {
-                (true, _) => "rebuild is paused: more than a third of the nodes are down".to_owned(),
-                (false, 0) => "no replicas need rebuilding: start the node, or remove it".to_owned(),
-                _ => room.describe(plan, &format!("start {}", node.name)),
+            let action = match room {
+                None => "rebuild is paused: more than a third of the nodes are down".to_owned(),
+                Some(room) if room.chunks == 0 => {
+                    "no replicas need rebuilding: start the node, or remove it".to_owned()
+                }
+                Some(room) => room.describe(plan, &format!("start {}", node.name)),
             };
             checks.push(HealthCheck {
                 health: Health::Warn,
@@ -241,10 +243,22 @@ impl Service {
         report.is_some_and(|report| !report.drives.iter().any(|d| d.drive == id && d.serving && !d.failed))
     }
 
+    /// Returns the slice of the drive that has the most serious problem.
+    fn worst_slice(&self, state: &MetaState, drive: DriveId) -> DriveId {
+        let seriousness = |id: &DriveId| {
+            let (row, bad_blocks) = (&state.drives()[id], self.bad_blocks_on(state, *id).len());
+            let outage = (row.rolled_back, row.down.is_some(), self.is_unserved(state, *id));
+            (outage, row.fill.map(|(fill, _)| (fill, self.space(state, *id).1)), bad_blocks)
+        };
+        state.slices_of(drive).max_by_key(seriousness).unwrap_or(drive)
+    }
+
     /// Adds at most one check per drive, for its most serious problem.
     fn drive_checks(&self, state: &MetaState, conditions: &DriveConditions, checks: &mut Vec<HealthCheck>) {
-        for (id, drive) in state.drives() {
-            let name = format!("Drive {id} on node {}", state.node_name(drive.node));
+        for whole in state.whole_drives() {
+            let id = &self.worst_slice(state, whole);
+            let drive = &state.drives()[id];
+            let name = format!("Drive {whole} on node {}", state.node_name(drive.node));
             let mut since_ms = drive.down;
             let found = if drive.rolled_back {
                 Some((
@@ -253,7 +267,7 @@ impl Service {
                     "was restored from an image or copied".to_owned(),
                     format!(
                         "the drive is not in use; add a replacement with blockctl drive add, then run \
-                         drive drain {id} and drive remove {id}"
+                         drive drain {whole} and drive remove {whole}"
                     ),
                 ))
             } else if drive.down.is_some() {
@@ -262,7 +276,7 @@ impl Service {
                     Health::Warn,
                     "DRIVE_DOWN",
                     "has failed".to_owned(),
-                    self.capacity_to_evacuate(state, conditions, &BTreeSet::from([*id])).describe(
+                    self.capacity_to_evacuate(state, conditions, &state.slices_of(whole).collect()).describe(
                         format!("its replicas are rebuilt on other drives{when}"),
                         "replace the drive (blockctl drive add, drain and remove)",
                     ),
@@ -274,7 +288,8 @@ impl Service {
                 since_ms = Some(since);
                 let (capacity, used) = self.space(state, *id);
                 let percent = used.saturating_mul(100).div_ceil(capacity.max(1));
-                Some(fill_check(fill, percent, state.settings().full_percent))
+                let subject = if state.slices_of(whole).count() > 1 { "has a slice that is" } else { "is" };
+                Some(fill_check(subject, fill, percent, state.settings().full_percent))
             } else if !self.bad_blocks_on(state, *id).is_empty() {
                 let action =
                     "they are being repaired from other replicas; blockctl events lists unrecoverable blocks";
@@ -315,8 +330,8 @@ fn maintenance_checks(state: &MetaState) -> impl Iterator<Item = HealthCheck> {
 
 /// Warns of volumes that have one copy for lack of nodes. An administrator who chose one copy needs no warning.
 fn unreplicated_check(state: &MetaState) -> Option<HealthCheck> {
-    let classes = state.volumes().values().map(|volume| state.branches()[&volume.branch].class);
-    let volumes = classes.filter(|class| class.automatic && class.copies == 1).count();
+    let branches = state.branches().iter().filter(|(_, row)| row.class.automatic && row.class.copies == 1);
+    let volumes = branches.filter(|(branch, _)| state.is_live(**branch)).count();
     (volumes > 0).then(|| HealthCheck {
         health: Health::Warn,
         code: "VOLUME_NOT_REPLICATED".into(),
@@ -326,7 +341,7 @@ fn unreplicated_check(state: &MetaState) -> Option<HealthCheck> {
     })
 }
 
-fn fill_check(fill: Fill, percent: u64, full: u64) -> (Health, &'static str, String, String) {
+fn fill_check(subject: &str, fill: Fill, percent: u64, full: u64) -> (Health, &'static str, String, String) {
     let (health, code) = match fill {
         Fill::Warn => (Health::Warn, "DRIVE_USAGE_HIGH"),
         Fill::Critical => (Health::Err, "DRIVE_NEARLY_FULL"),
@@ -336,7 +351,7 @@ fn fill_check(fill: Fill, percent: u64, full: u64) -> (Health, &'static str, Str
         Fill::Full => "writes that allocate space on it fail with ENOSPC".to_owned(),
         _ => format!("allocations will fail at {full}%"),
     };
-    (health, code, format!("is {percent}% full"), format!("{action}: free space, or add drives"))
+    (health, code, format!("{subject} {percent}% full"), format!("{action}: free space, or add drives"))
 }
 
 /// Adds the checks that follow a metadata restore: frozen volumes and found volumes.

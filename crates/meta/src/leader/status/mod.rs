@@ -10,6 +10,7 @@ mod overcommit;
 pub(super) mod progress;
 mod reports;
 pub(super) mod resyncs;
+mod slices;
 
 use crate::api::admin::{AdminRequest, AdminResponse};
 use crate::api::refusal::{AdminRefusal, ObjectKind};
@@ -27,7 +28,6 @@ use crate::state::recovery::Blocker;
 use crate::state::survey::{Fault, Survey};
 use proto::control::{JobBlocker, SessionStatus};
 use proto::{BranchId, DriveId, Generation, JobId, NodeId, Span, VolumeId};
-use std::collections::BTreeSet;
 
 impl Service {
     /// Answers a request that changes nothing.
@@ -52,10 +52,10 @@ impl Service {
                 AdminResponse::StopImpact(Box::new(self.stop_view(state, find_node(state, &node)?)))
             }
             AdminRequest::DriveList => {
-                AdminResponse::Drives(state.drives().keys().map(|d| self.drive_view(state, *d)).collect())
+                AdminResponse::Drives(state.whole_drives().map(|d| self.whole_drive_view(state, d)).collect())
             }
             AdminRequest::DriveShow { drive } if state.drives().contains_key(&drive) => {
-                AdminResponse::Drives(vec![self.drive_view(state, drive)])
+                AdminResponse::Drives(vec![self.whole_drive_view(state, drive)])
             }
             AdminRequest::DriveShow { drive } => {
                 return Err(AdminRefusal::NotFound { noun: ObjectKind::Drive, name: drive.to_string() });
@@ -115,7 +115,7 @@ impl Service {
             flap_count: state.flap_count(id),
             flap_damping_ms: self.hold_down_left(state, id).map(Span::as_millis),
             replicas: drives.iter().map(|d| state.replicas_on(*d)).sum(),
-            drives,
+            drives: drives.into_iter().filter(|d| state.is_whole_drive(*d)).collect(),
             sessions: u32::try_from(state.sessions_on(id).len()).unwrap_or(u32::MAX),
             capacity: total(space.iter().map(|s| s.0)),
             used: total(space.iter().map(|s| s.1)),
@@ -165,6 +165,7 @@ impl Service {
             scrub_percent: self.liveness.drive(drive.node, id).map(|s| s.scrub_percent),
             pool: state.has_pools().then(|| state.pool_of(id).to_owned()),
             media: state.media_of(id),
+            slices: Vec::new(),
         }
     }
 
@@ -223,7 +224,7 @@ impl Service {
                 unknown,
             })
         };
-        state.drives().iter().filter_map(view).collect()
+        slices::merge_orphans(state, state.drives().iter().filter_map(view))
     }
 
     fn volume_view(&self, state: &MetaState, id: VolumeId) -> VolumeView {
@@ -231,7 +232,6 @@ impl Service {
         let row = &state.branches()[&volume.branch];
         let survey = state.survey(volume.branch);
         let status = self.session_status(volume.branch, row);
-        let drives = state.drives_of(volume.branch);
         // The session's report may be one heartbeat old, so ignore it if the state shows nothing to resync.
         let resync = status.filter(|_| survey.degraded > 0 || row.unhealthy_since.is_some());
         VolumeView {
@@ -264,7 +264,7 @@ impl Service {
             resync_left: resync.map_or(0, |s| s.resync_left),
             resync_moved: self.resyncs.moved(volume.branch),
             resync_rate: resync.map_or(0, |s| s.resync_rate),
-            drives: drives.into_iter().map(|(d, n)| (state.drives()[&d].node, d, n)).collect(),
+            drives: slices::shares(state, volume.branch),
             snapshots: state.snapshots_of(id).map(|(_, s)| s.name.clone()).collect(),
             parent: row.parent_link().map(|link| state.point_name(link.branch, link.generation)),
             policies: policy_names(state, id),
@@ -300,7 +300,7 @@ impl Service {
             let since = known.and_then(|d| d.down.or_else(|| Some(state.nodes().get(&d.node)?.down?.0)));
             let out = conditions.out.contains(drive);
             let lost = known.map(|_| *drive).into_iter().collect();
-            let capacity = self.capacity_without(state, &conditions, &lost, &BTreeSet::from([branch]));
+            let capacity = self.capacity_without(state, &conditions, &lost, Some(branch));
             let instead = match (fault, known) {
                 (Fault::Leaving, _) => "cancel the drain".to_owned(),
                 (_, Some(d)) if d.down.is_some() => "replace the drive".to_owned(),
@@ -358,7 +358,7 @@ impl Service {
                 action,
             }
         };
-        survey.faults.iter().map(view).collect()
+        slices::merge_faults(state, survey.faults.iter().map(view).collect())
     }
 }
 
@@ -426,7 +426,7 @@ fn frozen_faults(state: &MetaState, branch: BranchId) -> Vec<FaultView> {
                     format!("start its node; if the drive is permanently lost, run: blockctl drive lost {d}"),
                 )
             };
-            drives.into_iter().map(one).collect()
+            slices::merge_faults(state, drives.into_iter().map(one).collect())
         }
         blocker => {
             let action = match blocker {

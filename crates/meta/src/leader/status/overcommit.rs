@@ -14,13 +14,12 @@ pub(super) fn capacity_check(state: &MetaState, capacity: u64, used: u64) -> Opt
         let message = "The cluster has no drives, so it cannot store volumes".to_owned();
         return warning("CLUSTER_NO_DRIVES", message, "run blockctl drive add on each storage node");
     }
-    let raw_sizes = || {
-        let branches = state.volumes().values().map(|volume| &state.branches()[&volume.branch]);
-        branches.map(|branch| branch.geometry.size.saturating_mul(branch.class.copies.into()))
-    };
-    let provisioned = total(raw_sizes());
+    let branches = state.volumes().values().map(|volume| &state.branches()[&volume.branch]);
+    let raw_sizes =
+        Vec::from_iter(branches.map(|row| row.geometry.size.saturating_mul(row.class.copies.into())));
+    let provisioned = total(raw_sizes.iter().copied());
     // One huge thin volume is a common way to avoid resizing, and no danger while the cluster is mostly empty.
-    let exempt = if used < capacity / 2 { raw_sizes().max().unwrap_or(0) } else { 0 };
+    let exempt = if used < capacity / 2 { raw_sizes.into_iter().max().unwrap_or(0) } else { 0 };
     let percent = |bytes: u64| u128::from(bytes) * 100 / u128::from(capacity.max(1));
     let limit = u128::from(state.settings().overcommit_percent);
     if limit == 0 || percent(provisioned - exempt) <= limit {

@@ -113,7 +113,10 @@ impl MetaState {
     pub(crate) fn set_class(&mut self, branch: BranchId, class: Class) {
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
         (row.class, row.min_in_force) = (class, row.min_in_force.min(class.min_in_sync));
-        self.chunks.get_mut(&branch).expect("every branch has chunks").set_copies(class.copies);
+        let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
+        self.index.layouts.remove(branch, chunks.layouts());
+        chunks.set_copies(class.copies);
+        self.index.layouts.add(branch, chunks.layouts());
         self.settings_changed(branch);
     }
 

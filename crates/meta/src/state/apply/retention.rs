@@ -121,7 +121,7 @@ impl MetaState {
 
     /// Returns the drives that have not acknowledged the branch's newest list.
     pub fn drives_with_pending_list(&self, branch: BranchId) -> Vec<DriveId> {
-        let drives = self.index.uses.iter().filter(|(_, u)| u.contains_key(&branch)).map(|(d, _)| *d);
+        let drives = self.drives_of(branch).into_iter().map(|(drive, _)| drive);
         drives.filter(|d| self.pending_lists.contains_key(&(*d, branch))).collect()
     }
 

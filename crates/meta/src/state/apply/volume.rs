@@ -13,6 +13,7 @@ use crate::state::changelog::Change;
 use crate::state::chunks::{Chunks, PAGE_CHUNKS};
 use crate::state::event::EventKind;
 use crate::state::index;
+use crate::state::layouts::LayoutRuns;
 use crate::state::model::{Branch, Class, JobState, Phase, Session, Volume};
 use crate::state::rows::{Key, page_of};
 use arrayvec::ArrayVec;
@@ -193,6 +194,7 @@ impl MetaState {
         }
         self.index.add_all_replicas(branch, new.iter());
         let chunks = self.chunks.get_mut(&branch).expect("the caller created the branch");
+        self.index.layouts.add(branch, LayoutRuns::of(&new, chunks.copies()));
         for page in chunks.append(&new) {
             self.mark_dirty(Key::Chunks(branch, page));
         }
@@ -349,6 +351,7 @@ impl MetaState {
         }
         let mut page: Vec<(ChunkIndex, Configuration)> = Vec::new();
         let mut moved: BTreeSet<DriveId> = BTreeSet::new();
+        let (copies, mut replaced) = (self.chunks[&branch].copies(), LayoutRuns::default());
         for (chunk, new) in changes {
             if page.first().is_none_or(|(first, _)| page_of(*first) != page_of(*chunk)) {
                 page = self.chunks[&branch].page(page_of(*chunk));
@@ -362,6 +365,7 @@ impl MetaState {
                 self.index.remove_replicas(branch, old);
                 self.index.add_replicas(branch, new);
             }
+            replaced.push(old, copies);
             self.note_staleness(Some(at), (branch, *chunk), old, new);
             moved.extend(drives_with_changed_membership(old, new));
             for m in &old.members {
@@ -371,6 +375,8 @@ impl MetaState {
                 }
             }
         }
+        self.index.layouts.remove(branch, replaced);
+        self.index.layouts.add(branch, LayoutRuns::of(changes.values(), copies));
         let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
         for page in chunks.set(changes) {
             self.mark_dirty(Key::Chunks(branch, page));

@@ -171,8 +171,12 @@ impl MetaState {
 
     /// Returns the volumes outside the trash that expire, each with its deadline in uptime.
     pub(crate) fn expiries(&self) -> impl Iterator<Item = (VolumeId, u64)> + '_ {
-        let live = self.catalog.entries.iter().filter(|(volume, _)| self.volumes.contains_key(volume));
-        live.filter_map(|(volume, entry)| Some((*volume, entry.expiry?.uptime_ms)))
+        let all = self
+            .catalog
+            .entries
+            .iter()
+            .filter_map(|(volume, entry)| Some((*volume, entry.expiry?.uptime_ms)));
+        all.filter(|(volume, _)| self.volumes.contains_key(volume))
     }
 
     /// Returns the projects and classes that set `property` to `name`, as `project NAME` or `class NAME`.

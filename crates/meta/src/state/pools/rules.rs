@@ -6,10 +6,11 @@ use crate::api::refusal::AdminRefusal;
 use crate::api::validate::check_name;
 use crate::api::view::total;
 use crate::state::MetaState;
+use crate::state::layouts::Layout;
 use crate::state::model::JobKind;
 use proto::limits::COPIES_DEFAULT;
-use proto::{BranchId, Configuration, DriveId, JobId, NodeId, VolumeId};
-use std::collections::BTreeSet;
+use proto::{BranchId, Configuration, DriveId, JobId, Map, NodeId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
 
 fn count(n: usize) -> u32 {
     u32::try_from(n).unwrap_or(u32::MAX)
@@ -63,6 +64,11 @@ impl MetaState {
     /// Returns where the volume's replicas belong. During a move, that is the destination.
     pub fn placement(&self, volume: VolumeId) -> Placement {
         self.pools.volumes.get(&volume).map(|row| row.placement.clone()).unwrap_or_default()
+    }
+
+    /// Returns the branch's placement without copying it, or `None` if its volume has never had one of its own.
+    pub(crate) fn stored_placement(&self, branch: BranchId) -> Option<&Placement> {
+        Some(&self.pools.volumes.get(&self.branches.get(&branch)?.volume)?.placement)
     }
 
     pub(crate) fn branch_placement(&self, branch: BranchId) -> Placement {
@@ -197,28 +203,39 @@ impl MetaState {
         if !self.has_placements() {
             return BTreeSet::new();
         }
-        let settled = self.index.uses.keys().filter(|drive| !self.is_clearing(**drive));
-        let foreign = settled.flat_map(|drive| self.foreign_branches(*drive));
-        let mut volumes: BTreeSet<VolumeId> =
-            foreign.map(|(branch, _)| self.branches[&branch].volume).collect();
-        for (volume, row) in
-            self.pools.volumes.iter().filter(|(_, r)| r.placement.domain == FailureDomain::Zone)
-        {
-            // A chunk that is being repaired may have a replica and its replacement in one zone.
-            let shares_zone = |(_, config): (_, Configuration)| {
-                let zones =
-                    BTreeSet::from_iter(config.members.iter().map(|m| self.zone_of(m.location.drive)));
-                zones.len() < config.members.len()
-                    && config.members.len() <= usize::from(self.copies_of(*volume))
-            };
-            if self.misplaced_replicas(*volume, &row.placement) > 0
-                && self.branches_of(*volume).any(|branch| self.chunks[&branch].iter().any(shares_zone))
-            {
-                volumes.insert(*volume);
+        // The placements are numbered, so that each is compared with a layout only once. The default is 0.
+        let default = Placement::default();
+        let mut known = BTreeMap::from([(&default, 0)]);
+        let mut placements: Map<BranchId, (usize, &Placement)> = Map::default();
+        for (volume, row) in &self.pools.volumes {
+            let next = known.len();
+            let number = *known.entry(&row.placement).or_insert(next);
+            placements.extend(self.branches_of(*volume).map(|branch| (branch, (number, &row.placement))));
+        }
+        let mut volumes = BTreeSet::new();
+        for (layout, branches) in self.index.layouts.iter() {
+            let mut verdicts = vec![None; known.len()];
+            for branch in branches.keys() {
+                let (number, placement) = placements.get(branch).copied().unwrap_or((0, &default));
+                if *verdicts[number].get_or_insert_with(|| self.violates(layout, placement)) {
+                    volumes.insert(self.branches[branch].volume);
+                }
             }
         }
         volumes.retain(|volume| self.volume_move(*volume).is_none() && !self.has_frozen(*volume));
         volumes
+    }
+
+    /// Returns whether chunks with this layout are misplaced, other than on drives that are being cleared.
+    fn violates(&self, layout: &Layout, placement: &Placement) -> bool {
+        // A chunk that is being repaired may have a replica and its replacement in one zone.
+        let shares_zone = || {
+            let (members, zones) =
+                (layout.drives().count(), layout.drives().map(|drive| self.zone_of(drive)));
+            BTreeSet::from_iter(zones).len() < members && members <= usize::from(layout.copies)
+        };
+        layout.drives().any(|drive| !self.is_clearing(drive) && !self.allows(placement, drive))
+            || (placement.domain == FailureDomain::Zone && shares_zone())
     }
 
     /// Returns the highest number of copies among the volume's branches.
@@ -276,7 +293,7 @@ impl MetaState {
             let sizes = Vec::from_iter(volumes.map(|(_, row)| self.branches[&row.branch].geometry.size));
             PoolView {
                 name: pool.to_owned(),
-                drives: self.drives_in(pool).collect(),
+                drives: self.drives_in(pool).filter(|drive| self.is_whole_drive(*drive)).collect(),
                 media: self.drives_in(pool).filter_map(|drive| self.media_of(drive)).collect(),
                 volumes: count(sizes.len()),
                 provisioned: total(sizes.into_iter()),

@@ -216,6 +216,8 @@ impl MetaState {
         for page in chunks.append(&found.chunks) {
             self.mark_dirty(Key::Chunks(branch, page));
         }
+        self.index.layouts.remove(branch, old.layouts());
+        self.index.layouts.add(branch, chunks.layouts());
         self.chunks.insert(branch, chunks);
         self.keep_added_copies(branch, &found.chunks);
         self.recover_pool(at, branch);
@@ -364,14 +366,16 @@ impl MetaState {
     fn apply_drive_lost(&mut self, at: u64, drive: DriveId) -> Decision {
         let named = |b: &BranchInventory| b.replicas.iter().any(|r| r.configuration.member(drive).is_some());
         let known = self.drives.contains_key(&drive) || self.found.values().any(named);
+        let slices = BTreeSet::from_iter(self.slices_of(drive).chain([drive]));
         let Some(r) = self.recovery.as_mut().filter(|_| known) else {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Drive, name: drive.to_string() });
         };
         // This is allowed even if the drive has reported: a rolled-back drive reports without the expected
         // replicas.
-        if !r.lost_drives.insert(drive) {
+        if slices.iter().all(|slice| r.lost_drives.contains(slice)) {
             return Ok(AdminResponse::Done);
         }
+        r.lost_drives.extend(slices);
         self.mark_dirty(Key::Recovery);
         self.log_event(at, EventKind::DriveLost { drive });
         let frozen: Vec<BranchId> = self.frozen.keys().copied().collect();

@@ -1,0 +1,93 @@
+//! An index of all chunks by their *layout*: the drives and states of their members.
+//!
+//! Chunks are placed on few combinations of drives, so millions of chunks have only thousands of layouts. A question
+//! about the whole cluster, such as what a failed node has left degraded, is answered once per layout instead of once
+//! per chunk.
+
+use arrayvec::ArrayVec;
+use proto::limits::MEMBERS_MAX;
+use proto::{
+    BranchId, ConfigNumber, Configuration, DriveId, Incarnation, Member, MemberState, NodeId, ReplicaLocation,
+};
+use std::collections::BTreeMap;
+
+/// A chunk's configuration without the numbers that differ from chunk to chunk.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Layout {
+    members: ArrayVec<(DriveId, NodeId, MemberState), MEMBERS_MAX>,
+    /// Whether the replica records exist.
+    created: bool,
+    /// The desired number of copies.
+    pub(crate) copies: u8,
+}
+
+impl Layout {
+    fn of(config: &Configuration, copies: u8) -> Layout {
+        let members = config.members.iter().map(|m| (m.location.drive, m.location.node, m.state)).collect();
+        Layout { members, created: config.number > ConfigNumber(0), copies }
+    }
+
+    pub(crate) fn drives(&self) -> impl Iterator<Item = DriveId> {
+        self.members.iter().map(|(drive, ..)| *drive)
+    }
+
+    /// Returns a configuration with this layout. Its number and incarnations are made up.
+    pub(crate) fn example(&self) -> Configuration {
+        let member = |(&(drive, node, state), incarnation)| Member {
+            location: ReplicaLocation { node, drive, incarnation: Incarnation(incarnation) },
+            state,
+        };
+        let members = self.members.iter().zip(1..).map(member).collect();
+        Configuration { number: ConfigNumber(self.created.into()), members }
+    }
+}
+
+/// The layouts of some chunks of one branch. Adjacent chunks mostly share theirs, and are counted together.
+#[derive(Default)]
+pub(crate) struct LayoutRuns(Vec<(Layout, u32)>);
+
+impl LayoutRuns {
+    pub(crate) fn of<'a>(configs: impl IntoIterator<Item = &'a Configuration>, copies: u8) -> LayoutRuns {
+        let mut runs = LayoutRuns::default();
+        configs.into_iter().for_each(|config| runs.push(config, copies));
+        runs
+    }
+
+    pub(crate) fn push(&mut self, config: &Configuration, copies: u8) {
+        let layout = Layout::of(config, copies);
+        match self.0.last_mut() {
+            Some((last, chunks)) if *last == layout => *chunks += 1,
+            _ => self.0.push((layout, 1)),
+        }
+    }
+}
+
+/// The number of chunks by layout and branch. No count is zero.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Layouts(BTreeMap<Layout, BTreeMap<BranchId, u32>>);
+
+impl Layouts {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Layout, &BTreeMap<BranchId, u32>)> {
+        self.0.iter()
+    }
+
+    pub(crate) fn add(&mut self, branch: BranchId, runs: LayoutRuns) {
+        for (layout, chunks) in runs.0 {
+            *self.0.entry(layout).or_default().entry(branch).or_default() += chunks;
+        }
+    }
+
+    pub(crate) fn remove(&mut self, branch: BranchId, runs: LayoutRuns) {
+        for (layout, chunks) in runs.0 {
+            let branches = self.0.get_mut(&layout).expect("counted before");
+            let count = branches.get_mut(&branch).expect("counted before");
+            *count -= chunks;
+            if *count == 0 {
+                branches.remove(&branch);
+            }
+            if branches.is_empty() {
+                self.0.remove(&layout);
+            }
+        }
+    }
+}
