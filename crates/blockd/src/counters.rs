@@ -72,6 +72,14 @@ impl Totals {
         self.errors += u64::from(bytes.is_none());
     }
 
+    /// Adds the operations of `other`.
+    pub fn add(&mut self, other: &Totals) {
+        self.bytes += other.bytes;
+        self.errors += other.errors;
+        self.latency_ns = self.latency_ns.wrapping_add(other.latency_ns);
+        self.buckets.iter_mut().zip(other.buckets).for_each(|(ours, theirs)| *ours += theirs);
+    }
+
     /// Returns the number of operations, including failed ones.
     #[must_use]
     pub fn count(&self) -> u64 {
@@ -101,6 +109,11 @@ impl IoCounters {
         if let Some(totals) = self.0.get_mut(kind as usize) {
             totals.record(latency, bytes);
         }
+    }
+
+    /// Adds the operations that `other` has counted.
+    pub fn merge(&mut self, other: &IoCounters) {
+        self.0.iter_mut().zip(&other.0).for_each(|(own, other)| own.add(other));
     }
 
     /// Returns the totals of the reads, the writes and the flushes.

@@ -9,6 +9,7 @@ use crate::control::sockets;
 use crate::export::vhost_user;
 use daemon::files;
 use hex::FromHex;
+use proto::compat::FeatureLevel;
 use proto::control::health::FileSystemSpace;
 use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
 use serde::{Deserialize, Serialize};
@@ -55,6 +56,8 @@ const RESOLVED_PATHS: &str = "resolved-paths";
 const POOLS: &str = "pools";
 /// File that lists the last known addresses of the metads, one per line.
 const METADS: &str = "metads";
+/// File that holds the last known feature level of the cluster.
+const FEATURE_LEVEL: &str = "feature-level";
 /// File that lists the drives that have failed and have not been mounted since, one id per line.
 const FAILED: &str = "failed";
 
@@ -217,6 +220,29 @@ impl StateDir {
         self.write("node.toml", &toml::to_string(&file).expect("the identity is representable in TOML"))
     }
 
+    /// Returns the last known feature level of the cluster, if one was recorded.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or corrupt.
+    pub fn feature_level(&self) -> Result<Option<FeatureLevel>, StateError> {
+        let parsed = self.read(FEATURE_LEVEL)?.map(|text| text.trim().parse().map(FeatureLevel));
+        parsed.transpose().map_err(|error: std::num::ParseIntError| StateError::Damaged {
+            path: self.path.join(FEATURE_LEVEL),
+            detail: error.to_string(),
+        })
+    }
+
+    /// Records the feature level of the cluster, unless it is recorded already.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn set_feature_level(&self, level: FeatureLevel) -> Result<(), StateError> {
+        if self.feature_level().is_ok_and(|stored| stored == Some(level)) {
+            return Ok(());
+        }
+        self.write(FEATURE_LEVEL, &format!("{}\n", level.0))
+    }
+
     /// Returns the records of the clients that earlier processes have served.
     ///
     /// # Errors
@@ -282,7 +308,7 @@ impl StateDir {
         }
     }
 
-    /// Returns the node's drives, each with its last path.
+    /// Returns the node's drives, each with its last path. Each slice of a drive has an entry.
     ///
     /// # Errors
     /// Fails on an I/O error, or if the list is corrupt.
@@ -307,13 +333,13 @@ impl StateDir {
         })
     }
 
-    /// Removes a drive from the list that is mounted at startup.
+    /// Removes a drive and its slices from the list that is mounted at startup.
     ///
     /// # Errors
     /// Fails on an I/O error.
     pub fn remove_drive(&self, drive: DriveId) -> Result<(), StateError> {
-        let prefix = format!("{drive} ");
-        self.update_list(DRIVES, |all| all.retain(|line| !line.starts_with(&prefix)))
+        let is_part = |line: &str| parse_drive(line).is_some_and(|(id, _)| id.belongs_to(drive));
+        self.update_list(DRIVES, |all| all.retain(|line| !is_part(line)))
     }
 
     /// Returns the last known pool of a drive. It is empty for the default pool.

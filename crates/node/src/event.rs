@@ -322,8 +322,8 @@ pub enum Effect {
     Send {
         /// The connection.
         link: LinkId,
-        /// Encoded frames. The buffer can be returned with [`Node::recycle`](crate::Node::recycle).
-        bytes: Vec<u8>,
+        /// Encoded frames. Their buffer can be returned with [`Node::recycle`](crate::Node::recycle).
+        bytes: proto::Frames,
     },
     /// Closes a connection. The node ignores any further input for it.
     CloseLink {

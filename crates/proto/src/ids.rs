@@ -63,8 +63,42 @@ id!(/// Identifies an open export of this process, such as an NBD export with co
 
 /// Identifies a drive. It is chosen randomly when the drive is formatted and never reused. It is displayed
 /// and typed as 16 hexadecimal digits.
+///
+/// The state machines treat each [slice](DriveId::slice) of a drive as a drive of its own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct DriveId(pub u64);
+impl DriveId {
+    /// The bits that are zero in the ID of a sliced drive, and hold the index in the IDs of its slices.
+    const SLICE_BITS: u64 = 0xffff;
+
+    /// Derives the ID for a drive with several slices from a random number.
+    #[must_use]
+    pub fn for_sliced(random: u64) -> DriveId {
+        DriveId((random & !Self::SLICE_BITS).max(Self::SLICE_BITS + 1))
+    }
+
+    /// Returns the ID of this drive's slice `index`. Slice 0 has the ID of the drive.
+    #[must_use]
+    pub fn slice(self, index: u8) -> DriveId {
+        DriveId(self.0 | u64::from(index))
+    }
+
+    /// Returns the drive of which this is a slice, or else this ID.
+    ///
+    /// A random ID can have the form of a slice's ID by chance, so the drive must also be one that `exists`.
+    #[must_use]
+    pub fn whole(self, exists: impl FnOnce(DriveId) -> bool) -> DriveId {
+        let (whole, index) = (DriveId(self.0 & !Self::SLICE_BITS), self.0 & Self::SLICE_BITS);
+        let has_form = whole.0 != 0 && (1..u64::from(crate::limits::SLICES_MAX)).contains(&index);
+        if has_form && exists(whole) { whole } else { self }
+    }
+
+    /// Returns whether this is `drive` or one of its slices.
+    #[must_use]
+    pub fn belongs_to(self, drive: DriveId) -> bool {
+        self == drive || self.whole(|_| true) == drive
+    }
+}
 impl fmt::Debug for DriveId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)

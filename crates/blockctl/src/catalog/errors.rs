@@ -972,4 +972,21 @@ pub const ERRORS: &[Entry] = entries! {
     /// A cache has at least 1 MiB, or 0 to turn it off. An entry lives for at least a second, read-ahead is at most
     /// 16 MiB, and there are at most 16 Redis servers, each written as `HOST:PORT`. See `docs/guides/cache.md`.
     E2880 "Invalid cache settings"
+
+    /// A drive can have several slices once all daemons support them, which is from feature level 3 on. The node must
+    /// also have reached metad since it started. `blockctl cluster versions` shows the level.
+    E2910 "Slices are not available yet"
+
+    /// Each slice needs at least 256 MiB. Use a lower number with `--slices`. The drive was not changed.
+    E2911 "Drive is too small for its slices"
+
+    /// blockd mounts a drive only if all its slices are in their places. Either the path names only a part of the
+    /// drive, or the drive was partly overwritten and must be replaced. `blockd salvage` still reads its intact slices.
+    E2912 "Slice is missing or misplaced"
+
+    /// `blockctl bench` fills its scratch volume completely, and must leave space for the guests. Use a smaller `--size`.
+    E2940 "Too little space for the benchmark"
+
+    /// A request to the scratch volume failed or took over a minute. `blockctl doctor` looks for the cause.
+    E2941 "Benchmark failed"
 };

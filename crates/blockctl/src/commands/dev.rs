@@ -7,6 +7,7 @@ use crate::dev::{
 use crate::error::{CliError, Result, exit};
 use crate::output::{Output, count, list, table};
 use crate::values;
+use proto::limits::SHARDS_MAX;
 use proto::text::{format_size, parse_size};
 use serde_json::json;
 
@@ -28,6 +29,12 @@ pub enum Command {
         /// Size of each drive in a new cluster [default: 10GiB]
         #[arg(long, value_name = "SIZE", value_parser = parse_size)]
         drive_size: Option<u64>,
+        /// Number of shards of each node. A node that is running keeps its number until it restarts [default: 1]
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=SHARDS_MAX as i64))]
+        shards: Option<u8>,
+        /// Number of slices of each drive in a new cluster. Each needs 256 MiB [default: 1]
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=i64::from(proto::limits::SLICES_MAX)))]
+        slices: Option<u8>,
         /// Cluster setting to apply, as with `cluster config set`. Repeat for each one.
         #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
         set: Vec<(String, String)>,
@@ -73,8 +80,9 @@ impl Command {
             return Err(CliError::usage("dev commands need the cluster's directory", "add --dir DIR"));
         };
         match self {
-            Command::Up { nodes, drive_size, set, backup } => {
-                up(context, &cluster, &Options { nodes, drive_size, settings: set }, backup).await
+            Command::Up { nodes, drive_size, shards, slices, set, backup } => {
+                up(context, &cluster, &Options { nodes, drive_size, shards, slices, settings: set }, backup)
+                    .await
             }
             Command::Kill { daemons, signal } => {
                 let daemons = dev::resolve(&cluster, &daemons).await?;

@@ -9,6 +9,7 @@ use crate::output::{Output, count, details, drive_id, lasting, table, text_if};
 use api::v1;
 use api::v1::blockd_admin_client::BlockdAdminClient;
 use client::control::{Rpc, request_id};
+use proto::limits::SLICES_MAX;
 use proto::text::format_size;
 use serde_json::{Value, json};
 use std::path::PathBuf;
@@ -123,6 +124,11 @@ pub struct Add {
     /// Put the drive into this pool instead of the default pool.
     #[arg(long)]
     pool: Option<String>,
+    /// Divide the drive into this many slices, from 1 to 8, so that as many shards can serve it [default: up to 4 for a
+    /// large NVMe device, depending on the node's cores, and otherwise 1]
+    #[arg(long, value_name = "N", conflicts_with = "no_format")]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=i64::from(SLICES_MAX)))]
+    slices: Option<u8>,
 }
 
 impl Add {
@@ -152,13 +158,18 @@ impl Add {
         let mut blockd =
             BlockdAdminClient::new(admin::connect(context, self.node.as_deref(), &self.socket).await?);
         let (force, pool) = (self.force.unwrap_or_default(), self.pool.clone().unwrap_or_default());
-        let request = v1::AddDriveRequest { path: path.clone(), format: !self.no_format, force, pool };
+        let slices = self.slices.map_or(0, u32::from);
+        let request =
+            v1::AddDriveRequest { path: path.clone(), format: !self.no_format, force, slices, pool };
         let request = api::dry_run::request(request, preview.as_ref().map(|_| 0));
         let Some(added) = api::dry_run::outcome(blockd.add_drive(request).await)?.into_inner() else {
             return Ok(preview.unwrap_or_default());
         };
         let id = drive_id(added.drive);
-        let mut text = format!("Added drive {id} at {path} ({})", format_size(added.capacity));
+        let size =
+            format_size(added.capacity) + &text_if(added.slices > 1, format!(", {} slices", added.slices));
+        let mut text = format!("Added drive {id} at {path} ({size})");
+        text += &text_if(added.slices < slices && slices > 1, ". This node's blockd is too old for slices");
         // A drive that the cluster knew already has kept its pool.
         let known = match self.pool.filter(|_| self.no_format) {
             Some(wanted) => find(context, &id).await.ok().filter(|drive| drive.pool != wanted),
@@ -167,7 +178,7 @@ impl Add {
         text.extend(known.map(|drive| format!(". It stays in pool {}; see blockctl pool add", drive.pool)));
         Ok(Output::new(
             "drive.add/1",
-            json!({"id": id, "path": path, "capacity_bytes": added.capacity}),
+            json!({"id": id, "path": path, "capacity_bytes": added.capacity, "slices": added.slices.max(1)}),
             text,
         ))
     }
@@ -199,10 +210,13 @@ fn list_available() -> Result<Output> {
     Ok(Output::new("drive.available/1", json!({"devices": json}), text))
 }
 
-/// Finds the only drive whose ID starts with `query` or whose path equals it.
+/// Finds the only drive whose ID, or that of one of its slices, starts with `query`, or whose path equals it.
 pub(super) async fn find(context: &Context, query: &str) -> Result<v1::Drive> {
     let mut drives = list(context).await?;
-    drives.retain(|drive| drive_id(drive.id).starts_with(&query.to_lowercase()) || drive.path == query);
+    let matches = |id| drive_id(id).starts_with(&query.to_lowercase());
+    drives.retain(|drive| {
+        matches(drive.id) || drive.slices.iter().any(|slice| matches(slice.id)) || drive.path == query
+    });
     match drives.len() {
         0 => Err(CliError::new(1007, exit::NOT_FOUND, format!("drive \"{query}\" not found"))
             .cause("no drive has this ID prefix or path")
@@ -262,11 +276,24 @@ fn format_drive(drive: &v1::Drive) -> Output {
         ),
         ("Bad blocks", text_if(drive.bad_blocks > 0, format!("{} awaiting repair", drive.bad_blocks))),
     ]);
-    Output::new("drive.show/1", to_json(drive), text)
+    let rows = drive.slices.iter().map(|slice| {
+        let (used, capacity) = (format_size(slice.used), format_size(slice.capacity));
+        [drive_id(slice.id), slice.state.clone(), slice.replicas.to_string(), used, capacity]
+    });
+    let slices = table(&["SLICE", "STATE", "REPLICAS", "USED", "CAPACITY"], rows);
+    let slices = text_if(!drive.slices.is_empty(), format!("\n\n{slices}"));
+    Output::new("drive.show/1", to_json(drive), text + &slices)
 }
 
 fn to_json(drive: &v1::Drive) -> Value {
+    let slices = drive.slices.iter().map(|slice| {
+        json!({
+            "id": drive_id(slice.id), "state": slice.state, "replicas": slice.replicas,
+            "capacity_bytes": slice.capacity, "used_bytes": slice.used,
+        })
+    });
     json!({
+        "slices": Value::from_iter(slices),
         "id": drive_id(drive.id), "node": drive.node_name, "node_id": drive.node, "path": drive.path,
         "state": drive.state, "down_since_ms": drive.down_since_ms, "replicas": drive.replicas,
         "volumes": drive.volumes, "capacity_bytes": drive.capacity, "used_bytes": drive.used,

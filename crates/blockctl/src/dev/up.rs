@@ -31,6 +31,10 @@ pub struct Options {
     /// The size of each drive in bytes. `None` accepts that of an existing cluster, and means 10 GiB for a
     /// new one.
     pub drive_size: Option<u64>,
+    /// The number of shards of each node. `None` keeps that of an existing cluster, and means 1 for a new one.
+    pub shards: Option<u8>,
+    /// The number of slices of each drive in a new cluster. `None` means 1.
+    pub slices: Option<u8>,
     /// Cluster settings to apply, as keys and values.
     pub settings: Vec<(String, String)>,
 }
@@ -71,8 +75,11 @@ pub fn check_up(cluster: &DevCluster, options: &Options) -> Result<Option<Cluste
 pub async fn up(cluster: &DevCluster, options: &Options) -> Result<ClusterInfo> {
     let Some(info) = check_up(cluster, options)? else {
         let (nodes, drive_size) = options.for_new_cluster();
-        return Creation::begin(cluster, nodes)?.run(drive_size, &options.settings).await;
+        return Creation::begin(cluster, nodes)?.run(drive_size, options).await;
     };
+    if let Some(shards) = options.shards {
+        (1..=info.nodes).try_for_each(|node| set_shards(cluster, node, shards))?;
+    }
     start(cluster, &cluster.daemons()?).await?;
     apply_settings(&Control::new(cluster.sockets()?, READY_TIMEOUT)?, &options.settings).await?;
     ensure_token(cluster, cluster.sockets()?).await?;
@@ -152,8 +159,8 @@ impl<'a> Creation<'a> {
         })
     }
 
-    async fn run(mut self, drive_size: u64, settings: &[(String, String)]) -> Result<ClusterInfo> {
-        let cluster = self.cluster;
+    async fn run(mut self, drive_size: u64, options: &Options) -> Result<ClusterInfo> {
+        let (cluster, settings) = (self.cluster, &options.settings);
         for metad in Daemon::metads() {
             write_durably(&cluster.config(metad), &metad_config(metad.number))?;
             self.spawned.push(Spawned::new(cluster, metad)?);
@@ -177,7 +184,9 @@ impl<'a> Creation<'a> {
             DirBuilder::new().recursive(true).mode(0o700).create(&state_dir).map_err(io_error(&state_dir))?;
             write_durably(&state_dir.join("join-token"), &token)?;
             write_durably(&cluster.config(Daemon::node(node)), &blockd_config(node, &cluster_id))?;
-            self.formatters.push((node, spawn_formatter(cluster, node, &cluster_id, drive_size)?));
+            set_shards(cluster, node, options.shards.unwrap_or(1))?;
+            self.formatters
+                .push((node, spawn_formatter(cluster, node, &cluster_id, drive_size, options.slices)?));
         }
         self.wait_for_formatters().await?;
         for node in 1..=self.nodes {
@@ -249,11 +258,26 @@ fn blockd_config(id: u32, cluster_id: &str) -> String {
     )
 }
 
-fn spawn_formatter(cluster: &DevCluster, node: u32, cluster_id: &str, size: u64) -> Result<Child> {
+/// Sets the key `shards` in a node's configuration.
+fn set_shards(cluster: &DevCluster, node: u32, shards: u8) -> Result<()> {
+    let path = cluster.config(Daemon::node(node));
+    let text = std::fs::read_to_string(&path).map_err(io_error(&path))?;
+    let others: String = text.split_inclusive('\n').filter(|line| !line.starts_with("shards =")).collect();
+    write_durably(&path, &format!("shards = {shards}\n{others}"))
+}
+
+fn spawn_formatter(
+    cluster: &DevCluster,
+    node: u32,
+    cluster_id: &str,
+    size: u64,
+    slices: Option<u8>,
+) -> Result<Child> {
     let program = sibling_program("blockd")?;
     let mut command = Command::new(&program);
     command.arg("format").arg(cluster.drive(node)).args(["--cluster", cluster_id]);
     command.args(["--node", &node.to_string(), "--size", &size.to_string()]);
+    command.args(slices.map(|count| format!("--slices={count}")));
     command
         .stdin(Stdio::null())
         .stdout(Stdio::null())
@@ -336,7 +360,7 @@ mod tests {
         let info = ClusterInfo { nodes: 3, drive_size: 1 << 30, cluster: String::new() };
         write_json(&cluster.info_file(), &info).unwrap();
         for (nodes, drive_size) in [(Some(4), None), (None, Some(2 << 30)), (Some(3), Some(2 << 30))] {
-            let result = up(&cluster, &Options { nodes, drive_size, settings: Vec::new() }).await;
+            let result = up(&cluster, &Options { nodes, drive_size, ..Options::default() }).await;
             assert!(matches!(result, Err(DevError::SizeMismatch { nodes: 3, .. })), "{result:?}");
         }
     }

@@ -3,6 +3,7 @@
 use anyhow::Context;
 use blockd::config::parse_cluster;
 use blockd::tools::format::{FormatOptions, Tool, format};
+use proto::limits::SLICES_MAX;
 use proto::text::parse_size;
 use proto::{ClusterId, NodeId};
 use std::path::PathBuf;
@@ -34,6 +35,10 @@ pub struct Arguments {
     /// Overwrite existing data on the drive. That data is lost.
     #[arg(long)]
     force: bool,
+    /// Divide the drive into this many slices, so that as many shards can serve it. More than 1 needs a cluster at
+    /// feature level 3.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=i64::from(SLICES_MAX)))]
+    slices: u8,
 }
 
 pub fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
@@ -44,6 +49,7 @@ pub fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         size: arguments.size,
         preallocate: arguments.preallocate,
         force: arguments.force,
+        slices: arguments.slices,
     };
     let formatted = format(&arguments.path, &options).context("cannot format the drive")?;
     let report = serde_json::json!({
@@ -51,6 +57,7 @@ pub fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
         "path": arguments.path.display().to_string(),
         "drive": formatted.drive.to_string(),
         "size": formatted.size,
+        "slices": arguments.slices,
         "journal": formatted.journal,
         "extents": formatted.extents,
     });

@@ -18,13 +18,16 @@ pub struct Arguments {
     /// Read the drive even if blockd is using it. The output may then be inconsistent.
     #[arg(long)]
     force: bool,
+    /// The slice to print, if the drive has several. The output gives their number in superblock.slices.
+    #[arg(long, value_name = "INDEX", default_value_t = 0)]
+    slice: u8,
 }
 
 pub fn run(arguments: Arguments) -> anyhow::Result<ExitCode> {
     let access = if arguments.force { Access::ReadOnlyShared } else { Access::ReadOnly };
     let drive = open(&arguments.path, access, READ_ONLY_LOCK_WAIT)
         .context("cannot open the drive (use --force if blockd is running on it)")?;
-    let report = inspect(&drive).context("cannot inspect the drive")?;
+    let report = inspect(drive, arguments.slice).context("cannot inspect the drive")?;
     // Ignore a closed pipe, as with `blockd inspect DRIVE | head`.
     let _ = writeln!(std::io::stdout(), "{report:#}");
     Ok(ExitCode::SUCCESS)

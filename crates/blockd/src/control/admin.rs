@@ -86,6 +86,16 @@ fn session_kind(kind: proto::control::SessionKind) -> SessionKind {
 }
 
 impl Admin {
+    /// Returns the number of slices for a new drive. `requested` is 0 for the default.
+    async fn choose_slices(&self, path: &std::path::Path, requested: u32) -> Result<u8, RpcStatus> {
+        let requested = u8::try_from(requested).ok().filter(|count| *count <= proto::limits::SLICES_MAX);
+        let requested = requested.ok_or_else(|| RpcStatus::invalid_argument("too many slices"))?;
+        let (member, path) = (self.member.clone(), path.to_owned());
+        let choose = move || mount::choose_slices(&member, &path, (requested > 0).then_some(requested));
+        let chosen = tokio::task::spawn_blocking(choose).await;
+        chosen.map_err(|e| RpcStatus::internal(e.to_string()))?.map_err(|e| refusal(&e))
+    }
+
     async fn shard(&self) -> Result<Status, RpcStatus> {
         self.member.shard_status().await.ok_or_else(|| RpcStatus::deadline_exceeded(SHARD_UNRESPONSIVE))
     }
@@ -95,9 +105,9 @@ impl Admin {
 impl BlockdAdmin for Admin {
     async fn status(&self, _: Request<BlockdStatusRequest>) -> Result<Response<BlockdStatus>, RpcStatus> {
         let (status, snapshot) = (self.shard().await?, self.member.snapshot());
-        let drives = health::drives(&self.member, &status);
+        let (drives, reported) = (health::drives(&self.member, &status), snapshot.whole_drives());
         let drives = drives.iter().map(|drive| {
-            let reported = snapshot.drives.iter().find(|t| t.drive.0 == drive.drive);
+            let reported = reported.iter().find(|t| t.drive.0 == drive.drive);
             BlockdDrive {
                 drive: drive.drive,
                 path: drive.path.clone(),
@@ -159,7 +169,9 @@ impl BlockdAdmin for Admin {
         if !super::pools::is_valid(&request.pool) {
             return Err(RpcStatus::invalid_argument("the name of the pool is not valid"));
         }
+        let slices = if request.format { self.choose_slices(&path, request.slices).await? } else { 1 };
         let options = request.format.then(|| format::FormatOptions {
+            slices,
             tool: format::Tool::Blockctl,
             cluster: self.member.cluster,
             node: self.member.node,
@@ -178,11 +190,12 @@ impl BlockdAdmin for Admin {
             member.mounts.claims().wait_until_released(&path);
             mount::add(&member, &path, options.as_ref(), &force, &pool).map_err(|e| refusal(&e))
         });
-        let (drive, capacity) = added.await.map_err(|e| RpcStatus::internal(e.to_string()))??;
+        let mount::Mounted { drive, size, slices } =
+            added.await.map_err(|e| RpcStatus::internal(e.to_string()))??;
         if !self.member.is_accepted(drive).await {
             return Err(refusal(&MountError::Removed(request.path.into())));
         }
-        Ok(Response::new(AddDriveResponse { drive: drive.0, capacity }))
+        Ok(Response::new(AddDriveResponse { drive: drive.0, capacity: size, slices: slices.into() }))
     }
 
     async fn sessions(
@@ -222,7 +235,7 @@ impl BlockdAdmin for Admin {
         request: Request<ShutdownRequest>,
     ) -> Result<Response<ShutdownResponse>, RpcStatus> {
         tracing::warn!(reason = request.into_inner().reason, "shutdown requested through the admin socket");
-        self.member.shard().send(ToShard::Stop);
+        self.member.shards().broadcast(|| ToShard::Stop);
         Ok(Response::new(ShutdownResponse {}))
     }
 }

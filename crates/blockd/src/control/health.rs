@@ -56,30 +56,64 @@ impl DriveReport {
     pub fn is_serving(&self) -> bool {
         self.state == "serving"
     }
+
+    /// Adds the report of a further slice. The drive serves only if all its slices do.
+    fn merge(&mut self, slice: DriveReport) {
+        self.capacity += slice.capacity;
+        self.counts.reads += slice.counts.reads;
+        self.counts.writes += slice.counts.writes;
+        self.counts.flushes += slice.counts.flushes;
+        self.counts.bytes_read += slice.counts.bytes_read;
+        self.counts.bytes_written += slice.counts.bytes_written;
+        self.completed.merge(&slice.completed);
+        self.journal.used_bytes += slice.journal.used_bytes;
+        self.journal.size_bytes += slice.journal.size_bytes;
+        self.corruption.bad_blocks += slice.corruption.bad_blocks;
+        self.corruption.found_blocks += slice.corruption.found_blocks;
+        self.corruption.repaired_blocks += slice.corruption.repaired_blocks;
+        self.corruption.scrubbed_bytes += slice.corruption.scrubbed_bytes;
+        if self.is_serving() && !slice.is_serving() {
+            (self.state, self.reason, self.state_age) = (slice.state, slice.reason, slice.state_age);
+        }
+    }
 }
 
 /// Lists the shard's drives together with the drives that could not be mounted.
 #[must_use]
 pub fn drives(member: &Member, status: &Status) -> Vec<DriveReport> {
     let missing = member.mounts.missing();
-    let mut reports: Vec<DriveReport> = status
+    let slices = status
         .drives
         .iter()
         // For a drive whose mount has failed, the search has the more complete record.
-        .filter(|drive| missing.iter().all(|missing| missing.drive != drive.superblock_id))
-        .map(|drive| DriveReport {
-            drive: drive.drive,
-            path: drive.path.clone(),
-            capacity: drive.capacity,
-            state: name(&drive.state),
-            reason: reason(&drive.state),
-            state_age: drive.since.map_or(Duration::ZERO, |t| Duration::from_nanos(ago(t).0)),
-            counts: drive.counts,
-            completed: drive.completed,
-            journal: drive.journal,
-            corruption: drive.corruption,
+        .filter(|drive| missing.iter().all(|missing| !drive.superblock_id.belongs_to(missing.drive)))
+        .map(|drive| {
+            (
+                drive.superblock_id,
+                DriveReport {
+                    drive: drive.drive,
+                    path: drive.path.clone(),
+                    capacity: drive.capacity,
+                    state: name(&drive.state),
+                    reason: reason(&drive.state),
+                    state_age: drive.since.map_or(Duration::ZERO, |t| Duration::from_nanos(ago(t).0)),
+                    counts: drive.counts,
+                    completed: drive.completed,
+                    journal: drive.journal,
+                    corruption: drive.corruption,
+                },
+            )
         })
         .collect();
+    let drives = crate::device::slices::fold(
+        slices,
+        |(id, _)| *id,
+        |(id, whole), (_, slice)| {
+            whole.drive = if slice.drive == 0 { whole.drive } else { id.0 };
+            whole.merge(slice);
+        },
+    );
+    let mut reports = Vec::from_iter(drives.into_iter().map(|(_, report)| report));
     for missing in missing {
         reports.push(DriveReport {
             drive: missing.drive.0,

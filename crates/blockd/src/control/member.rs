@@ -1,4 +1,4 @@
-//! The node's membership in the cluster: registration with metad, the watch stream, and the shard's requests.
+//! The node's membership in the cluster: registration with metad, the watch stream, and the shards' requests.
 //!
 //! Requests wait until metad has accepted a registration that lists every drive added so far. metad therefore
 //! never receives a message about a drive that it does not know.
@@ -7,15 +7,19 @@ use super::change_bases::resolve_bases;
 use super::metad_client::{CallError, MetadClient};
 use super::mount::Mounts;
 use super::{Reply, ToControl, ToShard};
+use crate::shard::group::Group;
 use crate::shard::mailbox::Sender;
+use crate::shard::placement::Placement;
 use crate::state_dir::{StateDir, StateError};
 use api::v1::{DeviceHealth, RegisterDrive, RegisterRequest, WatchRequest};
+use node::{Combined, Combiner};
 use proto::control::health::Stall;
 use proto::control::{
     DriveStatus, MetaRefusal, MetaRequest, MetaResponse, NodeSummary, SessionStatus, WatchUpdate,
 };
 use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
@@ -52,6 +56,28 @@ pub struct ClusterSnapshot {
     pub health: BTreeMap<DriveId, DeviceHealth>,
     /// Why metad refused the latest registration, if it did.
     pub refused: Option<String>,
+    /// The number of shards that the node would run after a restart, or 0 if that is not known yet.
+    pub shards_after_restart: u8,
+    /// The cluster's feature level, once the watch stream has reported it.
+    pub level: Option<proto::compat::FeatureLevel>,
+}
+
+impl ClusterSnapshot {
+    /// Returns [`Self::drives`] with one entry per whole drive. Only the state, the space and the scrub progress
+    /// cover all slices.
+    #[must_use]
+    pub fn whole_drives(&self) -> Vec<DriveStatus> {
+        crate::device::slices::fold(
+            self.drives.clone(),
+            |status| status.drive,
+            |whole, slice| {
+                (whole.capacity, whole.used) = (whole.capacity + slice.capacity, whole.used + slice.used);
+                (whole.serving, whole.failed) =
+                    (whole.serving && slice.serving, whole.failed || slice.failed);
+                whole.scrub_percent = whole.scrub_percent.min(slice.scrub_percent);
+            },
+        )
+    }
 }
 
 /// State that the control thread's tasks and the mount threads share.
@@ -72,7 +98,9 @@ pub struct Member {
     pub state: Arc<StateDir>,
     /// The nodes of the cluster and the ids of their keys. It is empty until metad has sent them.
     pub(super) members: watch::Sender<BTreeMap<NodeId, u128>>,
-    shard: Sender<ToShard>,
+    shards: Group,
+    placement: Mutex<Placement>,
+    combiner: Mutex<Combiner>,
     /// The drives to register, by id, and a counter that increases with every addition.
     drives: Mutex<(BTreeMap<u64, RegisterDrive>, u64)>,
     /// Wakes the registration task.
@@ -97,8 +125,9 @@ impl Member {
         metad: MetadClient,
         request: RegisterRequest,
         state: Arc<StateDir>,
-        shard: Sender<ToShard>,
+        shards: impl Into<Group>,
     ) -> Member {
+        let shards = shards.into();
         let cluster =
             <[u8; 16]>::try_from(request.cluster.as_slice()).expect("the cluster id is known after joining");
         Member {
@@ -109,7 +138,9 @@ impl Member {
             registration: request,
             mounts: Mounts::default(),
             state,
-            shard,
+            placement: Mutex::default(),
+            combiner: Mutex::new(Combiner::new(shards.count())),
+            shards,
             members: watch::Sender::default(),
             drives: Mutex::default(),
             registration_needed: Notify::new(),
@@ -127,6 +158,11 @@ impl Member {
     /// Replaces the health data in the snapshot.
     pub fn set_drive_health(&self, health: BTreeMap<DriveId, DeviceHealth>) {
         locked(&self.snapshot).health = health;
+    }
+
+    /// Sets [`ClusterSnapshot::shards_after_restart`], and returns the previous value.
+    pub(super) fn replace_shards_after_restart(&self, count: u8) -> u8 {
+        std::mem::replace(&mut locked(&self.snapshot).shards_after_restart, count)
     }
 
     /// Waits until metad has accepted a registration.
@@ -173,7 +209,7 @@ impl Member {
         let count = drives.len();
         match self.metad.register(&RegisterRequest { drives, ..self.registration.clone() }).await {
             Ok(response) => {
-                self.shard.send(ToShard::NodeName(response.name.clone()));
+                self.shards.broadcast(|| ToShard::NodeName(response.name.clone()));
                 tracing::info!(node = response.name, drives = count, "registered with metad");
                 locked(&self.snapshot).refused = None;
                 self.registered.send_replace(Some(added));
@@ -245,7 +281,7 @@ impl Member {
         }
     }
 
-    /// Forwards the leader's watch stream to the shard, reconnecting whenever it ends. Never returns. The leader
+    /// Forwards the leader's watch stream to the shards, reconnecting whenever it ends. Never returns. The leader
     /// learns `nbd_address` from the request.
     pub async fn watch_loop(self: Arc<Self>, nbd_address: String) {
         // Registration checks the feature level. Before that, the updates might not be decodable.
@@ -279,10 +315,13 @@ impl Member {
                     );
                     locked(&self.snapshot).nodes.clone_from(nodes);
                 }
+                if let WatchUpdate::FeatureLevel(level) = &update {
+                    locked(&self.snapshot).level = Some(*level);
+                }
                 if let WatchUpdate::Access(list) = &update {
                     self.members.send_replace(list.nodes.clone());
                 }
-                self.shard.send(ToShard::Watch(update));
+                self.shards.broadcast(|| ToShard::Watch(update.clone()));
             }
             Err(error) => {
                 tracing::error!(%error, "cannot decode an update from metad; check that the versions match")
@@ -307,17 +346,33 @@ impl Member {
         true
     }
 
-    /// Handles one message from the shard. Any response is sent to the shard's mailbox.
-    pub async fn handle(self: Arc<Self>, message: ToControl) {
-        match message {
-            ToControl::Meta { token, mut request } => {
+    /// Sends a shard's request to metad, together with those of the other shards if metad expects one for the node.
+    async fn call_for_shard(&self, from: u8, token: u64, request: MetaRequest) {
+        let combined = locked(&self.combiner).submit(from, token, request);
+        match combined {
+            Combined::Wait { prompts } => {
+                for (shard, after) in prompts {
+                    self.shards.get(shard).send(ToShard::HeartbeatWanted { after });
+                }
+            }
+            Combined::Send { mut request, waiters } => {
                 if let MetaRequest::Heartbeat { drives, state_dir, .. } = &mut request {
                     drives.iter_mut().for_each(|status| status.grown_by = self.mounts.grown_by(status.drive));
                     *state_dir = self.state.space();
                 }
                 let response = self.call(&request).await;
-                self.shard.send(ToShard::Meta { token, response });
+                for (shard, token) in waiters {
+                    self.shards.get(shard).send(ToShard::Meta { token, response: response.clone() });
+                }
             }
+        }
+    }
+
+    /// Handles one message from the shard with the index `from`. Any response is sent to that shard's mailbox.
+    pub async fn handle(self: Arc<Self>, from: u8, message: ToControl) {
+        let shard = self.shards.get(from);
+        match message {
+            ToControl::Meta { token, request } => self.call_for_shard(from, token, request).await,
             ToControl::Volumes { query, name } => {
                 let snapshot = name.as_deref().and_then(|n| n.split_once('@'));
                 let request = match snapshot {
@@ -327,15 +382,17 @@ impl Member {
                     None => MetaRequest::Volumes { name },
                 };
                 let response = self.look_up(&request).await;
-                self.shard.send(ToShard::Volumes { query, response });
+                shard.send(ToShard::Volumes { query, response });
             }
             ToControl::ChangeBases { connection, export, snapshots } => {
                 let response =
                     resolve_bases(&export, &snapshots, async |request| self.look_up(&request).await).await;
-                self.shard.send(ToShard::ChangeBases { connection, export, response });
+                shard.send(ToShard::ChangeBases { connection, export, response });
             }
             ToControl::Audit(record) => self.metad.report_access(*record).await,
-            ToControl::SaveClients { text } => self.save_clients(text).await,
+            ToControl::SaveClients { text } => {
+                shard.send(ToShard::ClientsSaved(self.save_clients(text).await))
+            }
             ToControl::Failed { drive } => {
                 if let Err(error) =
                     self.update_state_dir(move |state| state.set_failed(&drive.to_string())).await
@@ -352,6 +409,7 @@ impl Member {
                 }
             }
             ToControl::Removed { drive } => {
+                locked(&self.placement).release(drive);
                 locked(&self.drives).0.remove(&drive.0);
                 if let Err(error) = self.update_state_dir(move |state| state.remove_drive(drive)).await {
                     tracing::error!(%drive, %error, "cannot record the drive's removal in state_dir");
@@ -360,12 +418,12 @@ impl Member {
         }
     }
 
-    async fn save_clients(&self, text: String) {
+    async fn save_clients(&self, text: String) -> Result<(), String> {
         let result = self.update_state_dir(move |state| state.write(crate::clients::FILE, &text)).await;
         if let Err(error) = &result {
             tracing::error!(%error, "cannot record the clients in state_dir; new clients are refused");
         }
-        self.shard.send(ToShard::ClientsSaved(result.map_err(|error| error.to_string())));
+        result.map_err(|error| error.to_string())
     }
 
     /// Updates the state directory on a blocking thread, because the update waits for fsync.
@@ -379,22 +437,42 @@ impl Member {
             .expect("state directory updates do not panic")
     }
 
-    /// Requests a status snapshot from the shard. Returns `None` if the shard does not respond within two
-    /// seconds.
+    /// Requests a status snapshot of all shards. Returns `None` unless all respond within two seconds.
     pub async fn shard_status(&self) -> Option<super::Status> {
-        self.ask_shard(ToShard::Status).await
+        let asked =
+            Vec::from_iter((0..self.shards.count()).map(|shard| self.ask_shard(shard, ToShard::Status)));
+        let mut all = Vec::new();
+        for response in asked {
+            all.push(response.await?);
+        }
+        all.into_iter().reduce(super::Status::merge)
     }
 
-    /// Sends the shard the message that `query` builds. Returns `None` if it does not respond within two seconds.
-    pub async fn ask_shard<T: Send + 'static>(&self, query: impl FnOnce(Reply<T>) -> ToShard) -> Option<T> {
+    /// Sends a shard the message that `query` builds. The result is `None` if it does not respond within two seconds.
+    pub fn ask_shard<T: Send + 'static>(
+        &self,
+        shard: u8,
+        query: impl FnOnce(Reply<T>) -> ToShard,
+    ) -> impl Future<Output = Option<T>> {
         let (tx, rx) = tokio::sync::oneshot::channel();
         // Sending fails only if the caller has stopped waiting.
-        self.shard.send(query(Box::new(move |response| drop(tx.send(response)))));
-        tokio::time::timeout(SHARD_TIMEOUT, rx).await.ok()?.ok()
+        self.shards.get(shard).send(query(Box::new(move |response| drop(tx.send(response)))));
+        let response = tokio::time::timeout(SHARD_TIMEOUT, rx);
+        async { response.await.ok()?.ok() }
     }
 
-    /// Returns the sender for messages to the shard.
-    pub fn shard(&self) -> &Sender<ToShard> {
-        &self.shard
+    /// Returns the senders for messages to the shards.
+    pub fn shards(&self) -> &Group {
+        &self.shards
+    }
+
+    /// Returns the sender for the shard that must mount a drive, or a slice of the device at `path`.
+    pub fn shard_for_drive(&self, drive: DriveId, path: &Path) -> &Sender<ToShard> {
+        self.shards.get(locked(&self.placement).assign(drive, path, self.shards.count()))
+    }
+
+    /// Returns the index of the shard to which a drive was given.
+    pub fn shard_of_drive(&self, drive: DriveId) -> Option<u8> {
+        locked(&self.placement).shard_of(drive)
     }
 }

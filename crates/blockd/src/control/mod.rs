@@ -1,8 +1,9 @@
-//! The control plane of a node, and the messages that it exchanges with the shard.
+//! The control plane of a node, and the messages that it exchanges with the shards.
 //!
 //! One thread ([`thread`]) runs the metad client, the admin API and the metrics page, so none of them can
-//! delay guest I/O. The shard sends it [`ToControl`] messages over a channel, and it sends [`ToShard`]
-//! messages to the shard's mailbox. Neither side touches the other's state.
+//! delay guest I/O. The shards send it [`ToControl`] messages over a channel, and it sends [`ToShard`]
+//! messages to their mailboxes. Neither side touches the other's state. metad and operators see one node, so this thread
+//! combines the shards' heartbeats and status.
 
 pub mod admin;
 pub(crate) mod cache;
@@ -10,6 +11,7 @@ mod change_bases;
 mod devices;
 pub mod enrollment;
 pub(crate) mod health;
+mod mappings;
 pub mod member;
 pub mod metad_client;
 pub mod mount;
@@ -27,10 +29,13 @@ use crate::export::nbd::ConnId;
 use crate::export::statistics::Series;
 use crate::net::{NbdClient, PeerTraffic, Socket};
 use crate::shard::drives::DriveCounts;
+use crate::shard::status::ShardStatus;
 use node::{DriveState, LinkId, PendingAttachment};
 use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
 use proto::{BranchId, DriveId, Generation, MountId, NodeId, Time};
 use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use store::event::Failure;
 use store::{IoId, IoResult};
 
@@ -119,6 +124,11 @@ pub enum ToShard {
         /// metad's response.
         response: MetaResponse,
     },
+    /// Another shard's heartbeat waits for one from this shard.
+    HeartbeatWanted {
+        /// See [`node::Event::HeartbeatWanted`].
+        after: u64,
+    },
     /// The name under which metad knows this node. It may differ from the configured one.
     NodeName(String),
     /// An update from metad's watch stream.
@@ -146,6 +156,13 @@ pub enum ToShard {
         /// The connection.
         socket: Socket,
     },
+    /// Another shard of this process has connected.
+    Sibling {
+        /// This node.
+        node: NodeId,
+        /// One end of a socket pair.
+        socket: OwnedFd,
+    },
     /// An attempt to connect to a node has ended.
     Dialled {
         /// The link.
@@ -166,6 +183,13 @@ pub enum ToShard {
         /// Receives the result.
         on_mounted: MountCallback,
     },
+    /// A slice on the same device as a drive has failed, or was removed from the cluster.
+    SliceFailed {
+        /// The handle of the drive, which must stop too.
+        handle: u32,
+        /// The failure of the slice.
+        failure: Failure,
+    },
     /// A drive's discard thread has finished an operation.
     Discarded {
         /// The handle of the drive.
@@ -180,7 +204,7 @@ pub enum ToShard {
         /// The settings.
         settings: node::CacheSettings,
         /// The client for the shared cache, if there is one.
-        redis: Option<rediscache::Redis>,
+        redis: Option<Arc<rediscache::Redis>>,
     },
     /// A lookup in the shared cache has ended.
     SharedCacheValues {
@@ -201,11 +225,13 @@ pub enum ToShard {
     Stop,
 }
 
-/// A snapshot of the shard's state and counters, for the admin API and the metrics.
+/// A snapshot of the state and counters of one shard, or of all of them, for the admin API and the metrics.
 #[derive(Clone, Default, Debug)]
 pub struct Status {
     /// When the snapshot was taken, on the shard's clock.
     pub now: Time,
+    /// The shards that the snapshot covers, in the order of their indexes.
+    pub shards: Vec<ShardStatus>,
     /// The drives that were handed to the shard.
     pub drives: Vec<DriveStatus>,
     /// The volumes that clients have open or are opening.

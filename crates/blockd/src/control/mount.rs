@@ -3,26 +3,30 @@
 //! A mount claims the drive within this process, locks it against other processes, checks its superblock,
 //! queues it for registration with metad and hands it to the shard. These steps block, so they run outside
 //! the control thread's runtime. At startup, [`super::search`] decides what to mount.
+//!
+//! The slices of a drive are claimed and locked once, and then registered and mounted like separate drives.
 
 use super::ToShard;
 use super::member::Member;
 use super::pools;
 use crate::device::claims::{Claim, Claims};
-use crate::device::{self, Access, DeviceError};
+use crate::device::{self, Access, DeviceError, Drive, slices};
 use crate::state_dir::StateError;
 use crate::tools::format::{self, FormatError, SuperblockError, remedy};
-use proto::limits::BLOCK;
+use proto::compat::FeatureLevel;
 use proto::{DriveId, MountId};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 use store::event::Failure;
 use store::format::superblock::Superblock;
 
 /// How long an `AddDrive` call waits for the mount. The mount continues after the timeout.
 const ADD_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long an `AddDrive` call waits for the cluster's feature level, which a new process does not know at first.
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A device counts as enlarged if it has grown by at least this fraction of its formatted size.
 const GROWTH_DIVISOR: u64 = 100;
 
@@ -45,6 +49,15 @@ pub enum MountError {
     /// The store rejected the drive, or the drive belongs to another node.
     #[error("{path}: {source}. {}", remedy(.source))]
     Failed { path: PathBuf, source: Failure },
+    /// A slice failed to mount after another had been mounted. The drive counts as failed, and is not retried.
+    #[error("{path}: {source}. {}", remedy(.source))]
+    SliceFailed { path: PathBuf, source: Failure },
+    #[error(
+        "{0}: a drive with several slices needs feature level {level}, which metad has not reported. Finish the \
+         upgrade (see blockctl cluster versions), or use --slices 1", level = FeatureLevel::SHARDS
+    )]
+    /// The cluster may still have daemons that do not support slices.
+    SlicesUnsupported(PathBuf),
     #[error(
         "{path}: journal replay is still running after {} s and continues in the background. Check \
          blockd's log or /healthz for the result", waited.as_secs()
@@ -139,6 +152,38 @@ impl Mounts {
     }
 }
 
+/// A drive that was mounted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Mounted {
+    /// The drive's id.
+    pub drive: DriveId,
+    /// The size of all slices in bytes.
+    pub size: u64,
+    /// The number of slices.
+    pub slices: u8,
+}
+
+/// Returns the number of slices with which to format `path`. Blocks briefly if the feature level is not known yet.
+///
+/// # Errors
+/// Fails if several slices were `requested`, and the cluster does not support that.
+pub fn choose_slices(member: &Member, path: &Path, requested: Option<u8>) -> Result<u8, MountError> {
+    let (count, deadline) =
+        (requested.unwrap_or_else(|| slices::default_count(path)), Instant::now() + LEVEL_TIMEOUT);
+    while count > 1 && member.snapshot().level.is_none() && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    match requested {
+        _ if count == 1 || supports_slices(member) => Ok(count),
+        Some(_) => Err(MountError::SlicesUnsupported(path.into())),
+        None => Ok(1),
+    }
+}
+
+fn supports_slices(member: &Member) -> bool {
+    member.snapshot().level >= Some(FeatureLevel::SHARDS)
+}
+
 /// Makes the checks with which [`add`] begins, and writes nothing.
 ///
 /// # Errors
@@ -156,11 +201,23 @@ pub fn check(
         return Ok(format::prepare(path, options).map(drop)?);
     }
     let drive = device::open(path, Access::ReadWrite, device::LOCK_WAIT)?;
-    let owned = format::drive_superblock(&drive)?.check_owner(member.cluster, member.node, drive.size);
-    owned.map_err(|source| MountError::Failed { path: path.into(), source })
+    own_slices(member, drive).map(drop)
 }
 
-/// Mounts a drive on an operator's request, and returns its id and its size in bytes.
+/// Divides an open drive into its slices, and checks that this node may mount them.
+fn own_slices(member: &Member, drive: Drive) -> Result<Vec<(Drive, Superblock)>, MountError> {
+    let (path, first) = (drive.path.clone(), format::drive_superblock(&drive)?);
+    let owned = first.check_owner(member.cluster, member.node, drive.size);
+    owned.map_err(|source| MountError::Failed { path: path.clone(), source })?;
+    let slices = format::checked_slices(drive, &first)?;
+    // A drive that has been in use must be mounted even while metad is unreachable.
+    if slices.len() > 1 && first.mounts.is_empty() && !supports_slices(member) {
+        return Err(MountError::SlicesUnsupported(path));
+    }
+    Ok(slices)
+}
+
+/// Mounts a drive on an operator's request.
 ///
 /// If `options` is given, the drive is formatted first and `force` is logged as the reason. Blocks for up to
 /// a minute. A drive that is new to the cluster joins `pool`, unless that is empty.
@@ -174,7 +231,7 @@ pub fn add(
     options: Option<&format::FormatOptions>,
     force: &str,
     pool: &str,
-) -> Result<(DriveId, u64), MountError> {
+) -> Result<Mounted, MountError> {
     let claim = match (member.mounts.claims.claim(path), options) {
         // `format` has the better error for a missing path, which explains how to create a file.
         (Err(DeviceError::Io { source, .. }), Some(options)) if source.kind() == io::ErrorKind::NotFound => {
@@ -216,7 +273,31 @@ fn remember(member: &Member, path: &Path, superblock: &Superblock) -> Result<boo
     state.has_failed(&name)
 }
 
-/// Mounts a claimed drive and waits for the store's result, without a limit if `timeout` is `None`.
+/// Records and registers the slices of a drive, and notes in each whether it may have lost unflushed writes.
+fn register(member: &Member, slices: &mut [(Drive, Superblock)], pool: &str) -> Result<(), StateError> {
+    let (state, mut failed) = (&member.state, false);
+    if !pool.is_empty() {
+        // This precedes the drive's own record, so that no restart registers a slice without its pool.
+        slices.iter().try_for_each(|(slice, _)| state.set_pool(slice.id, pool))?;
+    }
+    for (slice, superblock) in slices.iter() {
+        failed |= remember(member, &slice.path, superblock)?;
+    }
+    // The slices share the device's cache. Each needs a record of its own, because each mount clears one.
+    let is_shared = failed && slices.len() > 1;
+    for (slice, _) in slices {
+        if is_shared {
+            state.set_failed(&slice.id.to_string())?;
+            // This allows the mount to clear the record.
+            state.has_failed(&slice.id.to_string())?;
+        }
+        slice.failed = failed;
+        member.add_drive(pools::registration(state, slice.id, slice.size, &slice.path)?);
+    }
+    Ok(())
+}
+
+/// Mounts a claimed drive and waits for the result, without a limit if `timeout` is `None`.
 fn mount(
     member: &Member,
     path: &Path,
@@ -224,39 +305,46 @@ fn mount(
     expected: Option<DriveId>,
     timeout: Option<Duration>,
     pool: &str,
-) -> Result<(DriveId, u64), MountError> {
-    let failed = |source| MountError::Io { path: path.into(), source };
-    let mut drive = device::open(path, Access::ReadWrite, device::LOCK_WAIT)?;
-    let superblock = format::drive_superblock(&drive)?;
-    let rejected = |source| MountError::Failed { path: path.into(), source };
-    superblock.check_owner(member.cluster, member.node, drive.size).map_err(rejected)?;
-    if let Some(drive) = expected.filter(|id| *id != superblock.drive) {
+) -> Result<Mounted, MountError> {
+    let claim = Arc::new(claim);
+    let device = device::open(path, Access::ReadWrite, device::LOCK_WAIT)?;
+    let mut slices = own_slices(member, Drive { claim: Some(claim.clone()), ..device })?;
+    let (first, size) = (&slices[0].1, slices.iter().map(|(slice, _)| slice.size).sum());
+    let mounted = Mounted { drive: first.drive, size, slices: first.slice_count() };
+    if let Some(drive) = expected.filter(|id| *id != mounted.drive) {
         return Err(MountError::Renamed { path: path.into(), drive });
     }
-    if !claim.identify(superblock.drive, superblock.layout.pages * BLOCK as u64) {
-        return Err(rejected(Failure::DuplicateId));
+    if !claim.identify(mounted.drive, first.device_bytes()) {
+        return Err(MountError::Failed { path: path.into(), source: Failure::DuplicateId });
     }
-    drive.claim = Some(claim);
-    drive.id = superblock.drive;
-    if !pool.is_empty() {
-        // This precedes the drive's own record, so that no restart registers the drive without its pool.
-        member.state.set_pool(superblock.drive, pool)?;
-    }
-    drive.failed = remember(member, path, &superblock)?;
-    let capacity = drive.size;
-    member.add_drive(pools::registration(&member.state, superblock.drive, capacity, path)?);
-    let mount_id = MountId(daemon::random_u64().map_err(failed)?);
+    drop(claim);
+    register(member, &mut slices, pool)?;
+    // Nothing may fail once the first slice is with its shard.
+    let mount_ids: io::Result<Vec<u64>> = slices.iter().map(|_| daemon::random_u64()).collect();
+    let mount_ids = mount_ids.map_err(|source| MountError::Io { path: path.into(), source })?;
     let (result_tx, result_rx) = mpsc::channel();
-    let on_mounted = Box::new(move |result| drop(result_tx.send(result)));
-    member.shard().send(ToShard::Drive { drive, mount_id, on_mounted });
-    let result = match timeout {
-        None => result_rx.recv().map_err(|_| MountError::Stopping(path.into()))?,
-        Some(waited) => result_rx.recv_timeout(waited).map_err(|e| match e {
+    for ((drive, _), mount_id) in slices.into_iter().zip(mount_ids.into_iter().map(MountId)) {
+        let result_tx = result_tx.clone();
+        let on_mounted = Box::new(move |result| drop(result_tx.send(result)));
+        member.shard_for_drive(drive.id, &drive.path).send(ToShard::Drive { drive, mount_id, on_mounted });
+    }
+    drop(result_tx);
+    let start = Instant::now();
+    let receive = |_| match timeout {
+        None => result_rx.recv().map_err(|_| MountError::Stopping(path.into())),
+        Some(waited) => result_rx.recv_timeout(waited.saturating_sub(start.elapsed())).map_err(|e| match e {
             mpsc::RecvTimeoutError::Timeout => MountError::Slow { path: path.into(), waited },
             mpsc::RecvTimeoutError::Disconnected => MountError::Stopping(path.into()),
-        })?,
+        }),
     };
-    let id = result.map_err(rejected)?;
-    member.mounts.clear_missing(superblock.drive, path);
-    Ok((id, capacity))
+    let results = (0..mounted.slices).map(receive).collect::<Result<Vec<_>, _>>()?;
+    let any_mounted = results.iter().any(Result::is_ok);
+    if any_mounted {
+        member.mounts.clear_missing(mounted.drive, path);
+    }
+    match results.into_iter().find_map(Result::err) {
+        None => Ok(mounted),
+        Some(source) if any_mounted => Err(MountError::SliceFailed { path: path.into(), source }),
+        Some(source) => Err(MountError::Failed { path: path.into(), source }),
+    }
 }

@@ -35,8 +35,13 @@ fn error_codes(error: &MountError) -> (u32, u8) {
         MountError::Format(FormatError::Occupied { .. }) => OCCUPIED,
         MountError::Format(FormatError::Layout { .. })
         | MountError::Superblock(SuperblockError::Truncated { .. }) => UNUSABLE,
-        MountError::Superblock(SuperblockError::Bad { source, .. }) | MountError::Failed { source, .. } => {
-            of_failure(source)
+        MountError::Superblock(SuperblockError::Bad { source, .. })
+        | MountError::Failed { source, .. }
+        | MountError::SliceFailed { source, .. } => of_failure(source),
+        MountError::SlicesUnsupported(_) => (2910, exit::PRECONDITION),
+        MountError::Format(FormatError::TooManySlices { .. }) => (2911, exit::PRECONDITION),
+        MountError::Superblock(SuperblockError::NotFirstSlice { .. } | SuperblockError::BadSlice { .. }) => {
+            (2912, exit::PRECONDITION)
         }
         MountError::Renamed { .. } => (1974, exit::NOT_FOUND),
         MountError::Slow { .. } => (1909, exit::UNKNOWN_OUTCOME),

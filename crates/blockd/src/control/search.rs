@@ -11,6 +11,7 @@ use super::member::Member;
 use super::mount::{self, MountError};
 use crate::device::claims::Identity;
 use crate::device::scan::{Probe, Scanner};
+use crate::device::slices;
 use crate::state_dir::{StateDir, StateError};
 use proto::DriveId;
 use std::collections::BTreeMap;
@@ -78,8 +79,10 @@ impl Search {
     /// # Errors
     /// Fails if the state directory cannot be read.
     pub fn new(state: &StateDir, configured: &[PathBuf]) -> Result<Search, StateError> {
+        // The first slice of a drive leads to the others.
+        let drives = slices::fold(state.drives()?.into_iter().collect(), |(id, _)| *id, |_, _| {});
         Ok(Search {
-            drives: state.drives()?,
+            drives: drives.into_iter().collect(),
             configured: configured.to_vec(),
             resolved: state.resolved_paths()?,
             scanner: Scanner::default(),
@@ -161,8 +164,9 @@ impl Search {
             Ok(mount::mount_found(member, path, drive)?)
         });
         let Err(error) = result else { return true };
-        if matches!(error, SearchError::Mount(MountError::Stopping(_))) || member.mounts.claims().holds(drive)
-        {
+        let is_final =
+            matches!(error, SearchError::Mount(MountError::Stopping(_) | MountError::SliceFailed { .. }));
+        if is_final || member.mounts.claims().holds(drive) {
             return true;
         }
         // A device that was gone may have lost its write cache.

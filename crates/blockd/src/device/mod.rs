@@ -4,8 +4,10 @@
 //! same descriptor that io_uring uses. If the process is killed, the kernel therefore holds the lock until
 //! the last in-flight write has finished, and a new process cannot race with those writes.
 
+pub mod cache;
 pub mod claims;
 pub mod scan;
+pub mod slices;
 
 pub use blockdev::signature;
 
@@ -17,6 +19,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long a mount waits for the previous process to release the drive.
@@ -62,13 +65,15 @@ pub enum Access {
     ReadOnly,
 }
 
-/// An open drive and its properties.
+/// An open drive, or one slice of it, and its properties.
 #[derive(Debug)]
 pub struct Drive {
     /// The descriptor, which also holds the lock.
     pub fd: OwnedFd,
     /// The path under which the drive was opened.
     pub path: PathBuf,
+    /// The byte offset of the slice on the device, which must be added to every offset of its store.
+    pub offset: u64,
     /// Size in bytes, rounded down to a multiple of the block size.
     pub size: u64,
     /// Whether a power failure can lose writes that have not been flushed. Always true for a file.
@@ -80,7 +85,9 @@ pub struct Drive {
     /// True if submitting an I/O can block. FUSE ignores io_uring's request not to.
     pub submission_blocks: bool,
     /// The claim on the drive, if this process is going to serve it.
-    pub claim: Option<claims::Claim>,
+    pub claim: Option<Arc<claims::Claim>>,
+    /// The link to the other slices of the device, if it has several.
+    pub siblings: Option<Arc<slices::Siblings>>,
     /// Drive id from the superblock, or 0 if the superblock has not been read.
     pub id: DriveId,
     /// Whether the drive has failed since it was last mounted.
@@ -142,7 +149,9 @@ pub fn open(path: &Path, access: Access, wait: Duration) -> Result<Drive, Device
         is_device,
         preallocated: !is_device && meta.blocks() * SECTOR >= size,
         submission_blocks,
+        offset: 0,
         claim: None,
+        siblings: None,
         id: DriveId(0),
         failed: false,
         disk: disk_number(sys, numbers),

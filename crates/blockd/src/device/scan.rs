@@ -88,6 +88,9 @@ fn probe(path: &Path) -> Result<(Identity, Superblock), NoDrive> {
         SuperblockError::Io { source, .. } => failed(source),
         SuperblockError::Truncated { size, .. } => because(format!("not a blockd drive: only {size} bytes")),
         SuperblockError::Bad { source, .. } => because(source.to_string()),
+        SuperblockError::NotFirstSlice { .. } | SuperblockError::BadSlice { .. } => {
+            because(error.to_string())
+        }
     })?;
     Ok((Identity::of(path).map_err(failed)?, superblock))
 }

@@ -56,6 +56,7 @@ impl Examiner {
         let (request, start) = (order.request.unwrap_or_default(), Instant::now());
         let (deadline, mut snapshot) = (start + TEST_TIMEOUT, self.member.snapshot());
         snapshot.nodes.retain(|node| request.links && node.node != self.member.node);
+        snapshot.drives = snapshot.whole_drives();
         snapshot.drives.retain(|drive| request.drives && drive.serving);
         // The shard measures its own delay, because the tests keep this thread busy.
         let asked = crate::sys::now();

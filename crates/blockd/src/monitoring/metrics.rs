@@ -6,6 +6,7 @@ use crate::control::member::{ClusterSnapshot, Member};
 use crate::counters::{IoCounters, Kind, Totals};
 use crate::export::statistics::Series;
 use crate::net::PeerTraffic;
+use crate::shard::status::ShardStatus;
 use api::telemetry::LATENCY_BOUNDS_US;
 use api::v1::{CacheStats, DeviceHealth};
 use axum::http::StatusCode;
@@ -69,6 +70,7 @@ fn render(
     let latencies = Kind::ALL
         .map(|kind| (vec![("kind", kind.name().into())], histogram(&status.completed[kind as usize])));
     page.add_family("blockd_guest_request_duration_seconds", "Latency of guest requests", latencies);
+    add_shards(&mut page, &status.shards);
     add_volumes(&mut page, &status.volumes);
     add_limits(&mut page, &status.volumes);
     add_drives(&mut page, drives, snapshot);
@@ -77,6 +79,18 @@ fn render(
     add_sessions(&mut page, status, &snapshot.sessions);
     add_cache(&mut page, &status.cache);
     page.render()
+}
+
+fn add_shards(page: &mut Page, shards: &[ShardStatus]) {
+    let mut add = |name, help, value: fn(&ShardStatus) -> Value| {
+        let series = |(index, shard): (usize, _)| (vec![("shard", index.to_string())], value(shard));
+        page.add_family(name, help, shards.iter().enumerate().map(series));
+    };
+    add("blockd_shard_cpu_seconds", "CPU time of the shard's thread", |s| FloatCounter(s.cpu.as_secs_f64()));
+    add("blockd_shard_guest_requests", "Guest requests received", |s| Counter(s.requests));
+    add("blockd_shard_iterations", "Iterations of the event loop", |s| Counter(s.iterations));
+    add("blockd_shard_drives", "Drives and slices", |s| Gauge(s.drives.len() as u64));
+    add("blockd_shard_volumes", "Open volumes and snapshots", |s| Gauge(s.volumes.len() as u64));
 }
 
 fn add_cache(page: &mut Page, cache: &CacheStats) {
@@ -173,6 +187,12 @@ fn add_drives(page: &mut Page, drives: &[DriveReport], snapshot: &ClusterSnapsho
     add("blockd_drive_flushes", "Flush operations", |d| Counter(d.counts.flushes));
     add("blockd_drive_read_bytes", "Bytes read", |d| Counter(d.counts.bytes_read));
     add("blockd_drive_written_bytes", "Bytes written", |d| Counter(d.counts.bytes_written));
+    add("blockd_drive_data_written_bytes", "Bytes of replica data written", |d| {
+        Counter(d.journal.data_bytes)
+    });
+    add("blockd_drive_write_through", "1 if guests' flushes need not wait for the drive", |d| {
+        Gauge(d.journal.write_through.into())
+    });
     add("blockd_drive_journal_bytes", "Size of the journal", |d| Gauge(d.journal.size_bytes));
     add("blockd_drive_journal_used_bytes", "Journal space in use", |d| Gauge(d.journal.used_bytes));
     add("blockd_drive_bad_blocks", "Bad blocks that are not repaired yet", |d| {
@@ -183,9 +203,10 @@ fn add_drives(page: &mut Page, drives: &[DriveReport], snapshot: &ClusterSnapsho
     add("blockd_drive_scrubbed_bytes", "Bytes verified by the scrub", |d| {
         Counter(d.corruption.scrubbed_bytes)
     });
-    let used = snapshot.drives.iter().map(|d| (drive_labels(&d.path, d.drive.0), Gauge(d.used)));
+    let reported = snapshot.whole_drives();
+    let used = reported.iter().map(|d| (drive_labels(&d.path, d.drive.0), Gauge(d.used)));
     page.add_family("blockd_drive_used_bytes", "Space allocated to extents", used);
-    let scrubs = snapshot.drives.iter().filter(|d| d.serving);
+    let scrubs = reported.iter().filter(|d| d.serving);
     let scrubs =
         scrubs.map(|d| (drive_labels(&d.path, d.drive.0), FloatGauge(f64::from(d.scrub_percent) / 100.0)));
     page.add_family("blockd_drive_scrub_progress_ratio", "Progress of the current scrub pass", scrubs);
@@ -280,7 +301,7 @@ mod tests {
             state_age: std::time::Duration::ZERO,
             counts: crate::shard::drives::DriveCounts::default(),
             completed: IoCounters::default(),
-            journal: node::JournalUsage { used_bytes: 3, size_bytes: 9 },
+            journal: node::JournalUsage { used_bytes: 3, size_bytes: 9, ..Default::default() },
             corruption: node::CorruptionCounters {
                 bad_blocks: 4,
                 found_blocks: 6,
@@ -366,6 +387,7 @@ mod tests {
             }],
             ..Status::default()
         };
+        status.shards = vec![ShardStatus::default(), ShardStatus { requests: 7, ..ShardStatus::default() }];
         status.completed[0].record(Span::micros(70), Some(0));
         status.completed[0].record(Span::secs(40), Some(0));
         status.session_names.insert(proto::BranchId(3), "v1".into());
@@ -419,6 +441,7 @@ mod tests {
             "blockd_link_up{peer=\"host2\"} 1\nblockd_link_up{peer=\"host3\"} 0\n",
             "blockd_link_round_trip_seconds{peer=\"host2\"} 0.00025\n",
             "blockd_session_degraded_chunks{branch=\"3\",volume=\"v1\"} 0\n",
+            "blockd_shard_guest_requests_total{shard=\"1\"} 7\n",
             "blockd_export_connections{volume=\"v1\"} 2\n",
             "blockd_session_waiting{branch=\"3\",volume=\"v1\",reason=\"lease\"} 1\n",
             "blockd_session_waiting{branch=\"\",volume=\"v2\",reason=\"attaching\"} 1\n",

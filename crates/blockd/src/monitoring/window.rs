@@ -77,7 +77,15 @@ impl Windows {
             self.drives.insert(drive.drive, window);
             DriveActivity { drive: drive.drive, io: Some(io), recent: Some(recent), health: None }
         };
-        status.drives.iter().filter(|drive| drive.drive != 0).map(advance).collect()
+        let slices = status.drives.iter().filter(|drive| drive.drive != 0).map(advance).collect();
+        crate::device::slices::fold(
+            slices,
+            |activity: &DriveActivity| proto::DriveId(activity.drive),
+            |whole, slice| {
+                add_totals(whole.io.get_or_insert_default(), slice.io.unwrap_or_default());
+                add_totals(whole.recent.get_or_insert_default(), slice.recent.unwrap_or_default());
+            },
+        )
     }
 
     /// Returns all requests to an open volume, and those of about the last minute.
@@ -89,6 +97,21 @@ impl Windows {
             self.volumes.get(name).filter(|w| w.created == series.created && w.marks[0].0 < status.now);
         let recent = window.map_or_else(|| all.clone(), |window| window.recent(status.now, &series.io));
         Some((activity(series, all), recent))
+    }
+}
+
+/// Adds the operations of about the same period to `sum`.
+fn add_totals(sum: &mut IoTotals, more: IoTotals) {
+    for (sum, more) in
+        [(&mut sum.read, more.read), (&mut sum.write, more.write), (&mut sum.flush, more.flush)]
+    {
+        let Some(more) = more else { continue };
+        let sum = sum.get_or_insert_default();
+        (sum.count, sum.bytes, sum.errors) =
+            (sum.count + more.count, sum.bytes + more.bytes, sum.errors + more.errors);
+        sum.latency_ns = sum.latency_ns.wrapping_add(more.latency_ns);
+        sum.buckets.resize(sum.buckets.len().max(more.buckets.len()), 0);
+        sum.buckets.iter_mut().zip(more.buckets).for_each(|(sum, more)| *sum += more);
     }
 }
 

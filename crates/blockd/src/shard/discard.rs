@@ -19,12 +19,12 @@ pub struct DiscardThread(mpsc::Sender<(IoId, u64, u32)>);
 impl DiscardThread {
     /// Starts the thread for the drive with this `handle`. It sends each result to `shard`.
     pub fn start(drive: &Drive, handle: u32, shard: Sender<ToShard>) -> io::Result<DiscardThread> {
-        let file = File::from(drive.fd.try_clone()?);
+        let (file, start) = (File::from(drive.fd.try_clone()?), drive.offset);
         let discard = if drive.is_device { sys::discard } else { sys::punch_hole };
         let (requests, queue) = mpsc::channel();
         std::thread::Builder::new().name("discard".into()).spawn(move || {
             for (io, offset, blocks) in queue {
-                let result = match discard(&file, offset, u64::from(blocks) * BLOCK as u64) {
+                let result = match discard(&file, start + offset, u64::from(blocks) * BLOCK as u64) {
                     Ok(()) => IoResult::Discarded,
                     Err(error) => IoResult::Failed(error.raw_os_error().unwrap_or(libc::EIO)),
                 };

@@ -9,7 +9,9 @@ use super::mailbox::Sender;
 use crate::control::{DriveStatus, MountCallback, ToControl, ToShard};
 use crate::counters::{IoCounters, Kind};
 use crate::device::Drive;
+use crate::device::cache::{self, CacheWatch};
 use crate::device::claims::Claim;
+use crate::device::slices::Siblings;
 use crate::ring::{Fd, Ring};
 use crate::shard::Tag;
 use node::event::DriveParams;
@@ -17,6 +19,7 @@ use node::{DriveState, DriveView, Event};
 use proto::{DriveId, MountId, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 use store::event::{DeviceSettings, Failure};
 use store::{IoId, IoOp, IoResult};
 
@@ -37,9 +40,14 @@ pub struct DriveCounts {
 
 struct Entry {
     /// The descriptor and the claim, or `None` after the drive has failed.
-    device: Option<(Fd, Option<Claim>)>,
+    device: Option<(Fd, Option<Arc<Claim>>)>,
+    /// The byte offset of the slice on the device.
+    offset: u64,
+    siblings: Option<Arc<Siblings>>,
     /// `None` if the drive gets no discards.
     discards: Option<DiscardThread>,
+    /// Present while the store relies on the kernel's report that the drive has no volatile cache.
+    cache_watch: Option<CacheWatch>,
     path: PathBuf,
     /// Drive id from the superblock.
     id: DriveId,
@@ -61,12 +69,19 @@ pub struct Drives {
     /// Drives that have failed and have not been mounted since.
     failed: BTreeSet<DriveId>,
     settings: DeviceSettings,
+    /// The paths of the devices that the operator has declared as protected against power loss.
+    protected: Vec<PathBuf>,
 }
 
 impl Drives {
     /// Sets the I/O timeout and the discard policy of the drives that are added from now on.
     pub fn configure(&mut self, settings: DeviceSettings) {
         self.settings = settings;
+    }
+
+    /// Sets the devices whose caches survive a power loss, for the drives that are added from now on.
+    pub fn declare_protected(&mut self, paths: Vec<PathBuf>) {
+        self.protected = paths;
     }
 
     /// Adds an open device and returns its description for the state machine. It replaces the entry of a failed
@@ -85,6 +100,10 @@ impl Drives {
         self.all.retain(|_, entry| entry.device.is_some() || !replaced(entry));
         let handle = self.next;
         self.next += 1;
+        if let Some(siblings) = &drive.siblings {
+            let shard = shard.clone();
+            siblings.subscribe(move |failure| shard.send(ToShard::SliceFailed { handle, failure }));
+        }
         // Holes in a preallocated file would give up the guarantee that its writes find space.
         let discard = self.settings.discard.filter(|_| !drive.preallocated);
         let discards = discard.and_then(|_| {
@@ -92,16 +111,26 @@ impl Drives {
                 .inspect_err(|error| tracing::warn!(%error, "cannot start a thread for discards"))
                 .ok()
         });
+        // Without the watch, the kernel's report could become outdated unnoticed.
+        let cache_watch = (!drive.volatile_cache).then(|| CacheWatch::start(&drive)).and_then(|watch| {
+            watch.inspect_err(|error| tracing::warn!(%error, "cannot watch the drive's cache mode")).ok()
+        });
+        let power_loss_protected = cache::is_listed(&drive, &self.protected);
+        if power_loss_protected {
+            tracing::info!(path = %drive.path.display(), "drive is declared as protected against power loss");
+        }
+        // With direct I/O, FUSE leaves it to each file system whether a synchronous write is durable.
+        let fua = !drive.submission_blocks;
         let params = DriveParams {
             handle,
             size: drive.size,
-            volatile_cache: drive.volatile_cache,
+            volatile_cache: cache_watch.is_none(),
             path: drive.path.display().to_string(),
             mount_id,
             // The state directory may not have the record of a very recent failure yet.
             previously_failed: drive.failed || self.failed.contains(&drive.id),
             disk_sequence: drive.disk,
-            settings: DeviceSettings { discard, ..self.settings },
+            settings: DeviceSettings { discard, fua, power_loss_protected, ..self.settings },
         };
         let fd = ring.add(drive.fd);
         if drive.submission_blocks {
@@ -109,7 +138,10 @@ impl Drives {
         }
         let entry = Entry {
             device: Some((fd, drive.claim)),
+            offset: drive.offset,
+            siblings: drive.siblings,
             discards,
+            cache_watch,
             path: drive.path,
             id: drive.id,
             drive: 0,
@@ -124,6 +156,7 @@ impl Drives {
     }
 
     /// Submits an operation. If the drive is closed, returns the failure event for the state machine instead.
+    /// It also returns an event when it finds that the drive's cache has been enabled.
     pub fn io(&mut self, ring: &mut Ring<Tag>, now: Time, handle: u32, io: IoId, op: IoOp) -> Option<Event> {
         let tag = |kind, bytes| Tag::Drive { handle, io, kind, bytes, since: now };
         let Some((entry, fd)) = self.all.get_mut(&handle).and_then(|entry| {
@@ -138,13 +171,14 @@ impl Drives {
                 counts.reads += 1;
                 let bytes = u64::from(blocks) * proto::limits::BLOCK as u64;
                 counts.bytes_read += bytes;
-                ring.read(fd, offset, blocks as usize, tag(Kind::Read, bytes));
+                ring.read(fd, entry.offset + offset, blocks as usize, tag(Kind::Read, bytes));
             }
-            IoOp::Write { offset, pieces } => {
+            IoOp::Write { offset, pieces, fua } => {
                 counts.writes += 1;
                 let bytes = pieces.iter().map(|p| p.len() as u64).sum();
                 counts.bytes_written += bytes;
-                ring.write(fd, offset, pieces, tag(Kind::Write, bytes));
+                let write = if fua { Ring::write_durably } else { Ring::write };
+                write(ring, fd, entry.offset + offset, pieces, tag(Kind::Write, bytes));
             }
             IoOp::Discard { offset, blocks } => match &entry.discards {
                 Some(thread) => thread.submit(io, offset, blocks),
@@ -155,7 +189,9 @@ impl Drives {
                 ring.flush(fd, tag(Kind::Flush, 0));
             }
         }
-        None
+        entry.cache_watch.take_if(|watch| watch.is_enabled())?;
+        tracing::warn!(path = %entry.path.display(), "the drive's volatile write cache has been enabled");
+        Some(Event::CacheEnabled { handle })
     }
 
     /// Counts a completed operation. `bytes` is `None` if it has failed.
@@ -192,7 +228,8 @@ impl Drives {
         } else {
             tracing::error!(path = %path.display(), error = %failure, "drive failed");
         }
-        entry.discards = None;
+        entry.siblings.iter().for_each(|siblings| siblings.report(&failure));
+        (entry.discards, entry.cache_watch) = (None, None);
         if let Some((fd, claim)) = entry.device.take() {
             ring.close(fd);
             drop(claim);
@@ -214,8 +251,8 @@ impl Drives {
 
     /// Drops the entry of a drive that failed to mount and was then removed from the cluster.
     pub fn forget(&mut self, drive: DriveId) {
-        self.all.retain(|_, entry| entry.device.is_some() || entry.id != drive);
-        self.failed.remove(&drive);
+        self.all.retain(|_, entry| entry.device.is_some() || !entry.id.belongs_to(drive));
+        self.failed.retain(|id| !id.belongs_to(drive));
     }
 
     /// Returns the failed drives, so that shutdown can record those that the control thread has not recorded

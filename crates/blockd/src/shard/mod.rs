@@ -1,4 +1,7 @@
-//! The shard: the single-threaded event loop that runs the node's data path.
+//! A shard: a single-threaded event loop that runs the data path for some of the node's drives and volumes.
+//!
+//! [`count`] decides how many there are, and [`placement`] which drives each has. Their state machines reach each other
+//! over links, as they reach other nodes. See `docs/decisions/0042-shards.md`.
 //!
 //! Each iteration submits the queued I/O and waits in one system call, delivers every completion to the state
 //! machine as an event, signals the end of the iteration, and sends the resulting output. Ending the
@@ -8,30 +11,35 @@
 //! The state machine's effects are always drained before it receives the next event. Events that arise while
 //! draining are queued and delivered afterwards.
 
+pub mod count;
 mod discard;
 pub mod drives;
+pub mod group;
 pub mod machine;
 pub mod mailbox;
 mod notice;
+pub mod placement;
 mod shared_cache;
+pub mod status;
 
-use crate::clients::Clients;
 use crate::control::{Status, ToControl, ToShard};
 use crate::counters::Kind;
 use crate::export::nbd::{ConnId, Limits, Nbd};
 use crate::export::statistics::volume_name;
-use crate::export::{Context, Exports};
-use crate::net::{Handshaker, Links, SocketOp};
+use crate::export::{Context, Exports, NodeWide};
+use crate::net::{Handshaker, Links, SocketOp, Target};
 use crate::ring::{Completion, Errno, Fd, Outcome, Ring};
 use crate::sys;
 use drives::Drives;
+use group::Group;
 use machine::StateMachine;
 use mailbox::Mailbox;
 use node::{Effect, Event, LinkId};
 use proto::access::AccessList;
 use proto::control::WatchUpdate;
-use proto::{DriveId, NodeId, Span, Time};
+use proto::{DriveId, NodeId, ShardId, Span, Time};
 use shared_cache::SharedCache;
+use status::ShardStatus;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -109,6 +117,9 @@ pub enum StopOutcome {
 
 /// The event loop, with the state machine `C` and all sockets and drives that it uses.
 pub struct Shard<C> {
+    id: ShardId,
+    /// The node and all its shards, unless this shard stands alone.
+    siblings: Option<(NodeId, Group)>,
     machine: C,
     ring: Ring<Tag>,
     handshaker: Handshaker,
@@ -148,6 +159,8 @@ impl<C: StateMachine> Shard<C> {
         let mail = ring.add(wake);
         ring.event(mail, Tag::Mail);
         Shard {
+            id: ShardId::ONLY,
+            siblings: None,
             machine,
             ring,
             handshaker,
@@ -179,9 +192,16 @@ impl<C: StateMachine> Shard<C> {
         self.drives.configure(settings);
     }
 
-    /// Takes over the client records that earlier processes have stored. Call it before [`Shard::run`].
-    pub fn restore_clients(&mut self, records: Clients) {
-        self.exports.hub.records = records;
+    /// Sets the devices whose caches survive a power loss, for the drives that are added from now on.
+    pub fn declare_protected_drives(&mut self, paths: Vec<std::path::PathBuf>) {
+        self.drives.declare_protected(paths);
+    }
+
+    /// Makes this the shard `index` among the `shards` of `node`, which share `exports`. Call it before [`Shard::run`].
+    pub fn join(&mut self, node: NodeId, index: u8, shards: Group, exports: NodeWide) {
+        self.id = ShardId { index, count: shards.count() };
+        self.siblings = Some((node, shards));
+        self.exports.share(self.id, exports);
     }
 
     /// Sets the cluster's nodes and the ids of their keys, until metad sends its list.
@@ -313,6 +333,10 @@ impl<C: StateMachine> Shard<C> {
         for message in self.exports.hub.to_control.drain(..) {
             (self.control)(message);
         }
+        for (shard, call) in self.exports.hub.to_siblings.drain(..) {
+            let (_, shards) = self.siblings.as_ref().expect("only a shard in a group has siblings");
+            shards.get(shard).send(ToShard::Exports(call));
+        }
         any
     }
 
@@ -378,6 +402,7 @@ impl<C: StateMachine> Shard<C> {
     fn guest_completed(&mut self, now: Time, id: ConnId, outcome: Outcome) {
         self.on_nbd(now, |nbd, cx| match outcome {
             Outcome::Received(result, buf) => nbd.received(cx, id, result, buf),
+            Outcome::ReceivedPages(result, pages) => nbd.received_pages(cx, id, result, pages),
             Outcome::Sent(result, out) => nbd.sent(cx, id, result, out),
             Outcome::HungUp => nbd.hung_up(cx, id),
             _ => unreachable!("no other operation has a guest's tag"),
@@ -413,12 +438,16 @@ impl<C: StateMachine> Shard<C> {
     fn handle_message(&mut self, now: Time, message: ToShard) {
         match message {
             ToShard::Meta { token, response } => self.deliver(now, Event::Meta { token, response }),
+            ToShard::HeartbeatWanted { after } => self.deliver(now, Event::HeartbeatWanted { after }),
             ToShard::NodeName(name) => self.exports.hub.node = name,
             ToShard::Watch(WatchUpdate::Access(list)) => {
                 self.handshaker.set_members(&list.nodes);
                 self.links.set_members(&mut self.ring, &list, &mut self.pending);
                 self.on_nbd(now, |nbd, cx| nbd.set_access(cx, list.users));
-                self.handshaker.admit_clients();
+                // Shard 0 gets the clients, and is the last to get the list.
+                if self.id.index == 0 {
+                    self.handshaker.admit_clients();
+                }
             }
             ToShard::Watch(WatchUpdate::Limits(update)) => self.exports.hub.set_limits(&update),
             ToShard::Watch(update) => self.deliver(now, Event::Watch(update)),
@@ -431,6 +460,10 @@ impl<C: StateMachine> Shard<C> {
             ToShard::Accepted { peer, socket } => {
                 self.pending.extend(self.links.accept(&mut self.ring, peer, socket));
                 self.deliver_pending(now);
+            }
+            ToShard::Sibling { node, socket } => {
+                let event = self.links.accept_sibling(&mut self.ring, node, socket);
+                self.deliver(now, event);
             }
             ToShard::Dialled { link, socket } => {
                 self.pending.extend(self.links.dialled(&mut self.ring, link, socket));
@@ -449,6 +482,9 @@ impl<C: StateMachine> Shard<C> {
                 let params =
                     self.drives.add(&mut self.ring, now, self.mailbox.sender(), drive, mount_id, on_mounted);
                 self.deliver(now, Event::AddDrive(params));
+            }
+            ToShard::SliceFailed { handle, failure } => {
+                self.deliver(now, Event::StopDrive { handle, failure })
             }
             ToShard::Discarded { handle, io, result } => self.deliver(now, Event::Io { handle, io, result }),
             ToShard::Cache { settings, redis } => {
@@ -481,6 +517,22 @@ impl<C: StateMachine> Shard<C> {
         self.deliver(now, Event::Shutdown);
     }
 
+    fn dial(&mut self, link: LinkId, target: Target) {
+        let Some((node, shards)) = self.siblings.as_ref().filter(|(node, _)| *node == target.node) else {
+            return self.links.dial(&self.handshaker, self.id.index, link, target);
+        };
+        self.pending.push_back(match self.links.dial_sibling(&mut self.ring, link, *node) {
+            Ok(socket) => {
+                shards.get(target.shard).send(ToShard::Sibling { node: *node, socket });
+                Event::Dialled { link }
+            }
+            Err(error) => {
+                tracing::warn!(shard = target.shard, %error, "cannot connect to another shard");
+                Event::LinkClosed { link }
+            }
+        });
+    }
+
     /// Executes all pending effects of the state machine.
     fn drain(&mut self, now: Time) {
         while let Some(effect) = self.machine.poll() {
@@ -493,7 +545,9 @@ impl<C: StateMachine> Shard<C> {
                         self.pending.push_back(event);
                     }
                 }
-                Effect::Dial { link, to, address } => self.links.dial(&self.handshaker, link, to, address),
+                Effect::Dial { link, to, shard, address } => {
+                    self.dial(link, Target { node: to, shard, address })
+                }
                 Effect::CloseLink { link } => {
                     self.links.close(&mut self.ring, link);
                 }
@@ -538,10 +592,21 @@ impl<C: StateMachine> Shard<C> {
         let (clients, rejected) = (nbd.clients(), nbd.rejected);
         let mut attaching = self.machine.attaching();
         attaching.iter_mut().for_each(|pending| pending.volume = volume_name(&pending.volume).into());
+        let (drives, exports) = (self.drives.status(self.machine.drives()), self.exports.hub.status());
+        let shard = ShardStatus {
+            cpu: sys::thread_cpu_time(),
+            requests: self.exports.hub.requests,
+            iterations: self.iterations,
+            drives: drives.iter().map(|status| status.drive).filter(|drive| *drive != 0).collect(),
+            volumes: exports.iter().map(|export| export.volume.clone()).collect(),
+        };
+        // The handshaker's count is that of the whole node.
+        let failed_handshakes = if self.id.index == 0 { self.handshaker.failures() } else { 0 };
         Status {
             now,
-            drives: self.drives.status(self.machine.drives()),
-            exports: self.exports.hub.status(),
+            shards: vec![shard],
+            drives,
+            exports,
             volumes: self.exports.hub.volumes(),
             session_names: self.machine.session_names(),
             attaching,
@@ -552,7 +617,7 @@ impl<C: StateMachine> Shard<C> {
             requests: self.exports.hub.requests,
             links: self.links.count(),
             unencrypted_links: self.links.unencrypted(),
-            failed_handshakes: self.handshaker.failures() + self.links.refused,
+            failed_handshakes: failed_handshakes + self.links.refused,
             peers: self.links.traffic(&self.ring),
             link_bytes_in: self.links.bytes_in,
             link_bytes_out: self.links.bytes_out,

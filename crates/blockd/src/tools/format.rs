@@ -3,6 +3,7 @@
 //! The `store` crate plans the layout and the writes, and this module executes the plan with blocking I/O. A
 //! drive that holds recognizable data is never formatted unless the operator forces it.
 
+use crate::device::slices::{self, Reader};
 use crate::device::{self, Access, DeviceError, Drive, signature};
 use proto::limits::{BLOCK, DRIVE_MIN};
 use proto::text::format_size;
@@ -14,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use store::event::Failure;
 use store::format::superblock::{self, Superblock};
-use store::format::{FormatParams, FormatStep};
+use store::format::{FormatParams, FormatStep, mkfs};
 use store::layout::{Layout, LayoutError, SUPERBLOCK_PAGES};
 
 /// Combined size in bytes of the two superblock copies at the start of a drive.
@@ -41,6 +42,12 @@ pub enum FormatError {
     /// No layout fits a drive of this size.
     #[error("{path}: unsupported size of {}. {}", format_size(*.size), size_remedy(*.source))]
     Layout { path: PathBuf, size: u64, source: LayoutError },
+    /// The drive is too small for this many slices.
+    #[error(
+        "{path}: {} is too small for {slices} slices of at least {} each. Use fewer slices",
+        format_size(*.size), format_size(DRIVE_MIN)
+    )]
+    TooManySlices { path: PathBuf, size: u64, slices: u8 },
 }
 
 fn size_remedy(error: LayoutError) -> String {
@@ -89,6 +96,8 @@ pub struct FormatOptions {
     pub preallocate: bool,
     /// Whether to overwrite existing data.
     pub force: bool,
+    /// The number of slices, from 1 to [`SLICES_MAX`](proto::limits::SLICES_MAX).
+    pub slices: u8,
 }
 
 /// Description of a newly formatted drive.
@@ -98,14 +107,14 @@ pub struct Formatted {
     pub drive: DriveId,
     /// Size of the drive in bytes.
     pub size: u64,
-    /// Size of the journal in bytes.
+    /// Size of the journals of all slices in bytes.
     pub journal: u64,
-    /// Number of extents in the data zone.
-    pub extents: u32,
+    /// Number of extents in the data zones of all slices.
+    pub extents: u64,
 }
 
 /// Opens the drive for formatting, creating a file if the path does not exist and `options` give a size.
-/// Returns the drive with its size in bytes and its future layout.
+/// Returns the drive with its size in bytes and the future layout of each slice.
 ///
 /// # Errors
 /// Fails if the drive is in use, is too small, or holds data without `force`.
@@ -114,12 +123,12 @@ pub(crate) fn prepare(path: &Path, options: &FormatOptions) -> Result<(File, u64
     if !path.try_exists().map_err(failed)? {
         let size =
             options.size.ok_or_else(|| FormatError::NoSize { path: path.into(), tool: options.tool })?;
-        layout(path, size)?;
+        layout(path, size, options.slices)?;
         device::create_file(path, size, options.preallocate).map_err(failed)?;
     }
     let drive = device::open(path, Access::ReadWrite, Duration::from_secs(1))?;
     let size = drive.size;
-    let layout = layout(path, size)?;
+    let layout = layout(path, size, options.slices)?;
     let file = File::from(drive.fd);
     if !options.force
         && let Some(contents) = existing_contents(&file, size).map_err(failed)?
@@ -136,20 +145,24 @@ pub(crate) fn prepare(path: &Path, options: &FormatOptions) -> Result<(File, u64
 pub fn format(path: &Path, options: &FormatOptions) -> Result<Formatted, FormatError> {
     let failed = |source| FormatError::Io { path: path.into(), source };
     let (file, size, layout) = prepare(path, options)?;
-    let id = DriveId(daemon::random_u64().map_err(failed)?);
+    let (random, slices) = (daemon::random_u64().map_err(failed)?, options.slices);
+    let id = if slices == 1 { DriveId(random) } else { DriveId::for_sliced(random) };
     let params =
         FormatParams { size, cluster: options.cluster, node: options.node, drive: id, journal: None };
-    let steps =
-        store::format(&params).map_err(|source| FormatError::Layout { path: path.into(), size, source })?;
-    for step in steps {
+    let steps = if slices == 1 { store::format(&params) } else { mkfs::format_sliced(&params, slices) };
+    for step in steps.map_err(|source| FormatError::Layout { path: path.into(), size, source })? {
         execute_step(&file, step).map_err(failed)?;
     }
-    let journal = layout.journal_pages * BLOCK as u64;
-    Ok(Formatted { drive: id, size, journal, extents: layout.extents })
+    let journal = u64::from(slices) * layout.journal_pages * BLOCK as u64;
+    Ok(Formatted { drive: id, size, journal, extents: u64::from(slices) * u64::from(layout.extents) })
 }
 
-fn layout(path: &Path, size: u64) -> Result<Layout, FormatError> {
-    Layout::plan(size, None).map_err(|source| FormatError::Layout { path: path.into(), size, source })
+fn layout(path: &Path, size: u64, slices: u8) -> Result<Layout, FormatError> {
+    let planned = if slices == 1 { Layout::plan(size, None) } else { mkfs::slice_layout(size, slices) };
+    planned.map_err(|source| match source {
+        LayoutError::TooSmall if slices > 1 => FormatError::TooManySlices { path: path.into(), size, slices },
+        _ => FormatError::Layout { path: path.into(), size, source },
+    })
 }
 
 /// Describes the existing data on a drive, or returns `None` if it looks empty.
@@ -169,6 +182,10 @@ fn existing_contents(file: &File, size: u64) -> io::Result<Option<String>> {
 /// Reads the newer of the two superblock copies. The outer error is an I/O error, and the inner one means
 /// that no copy is usable.
 pub fn read_superblock(file: &File) -> io::Result<Result<Superblock, Failure>> {
+    newest_superblock(&Reader { file: file.try_clone()?, start: 0 })
+}
+
+fn newest_superblock(file: &Reader) -> io::Result<Result<Superblock, Failure>> {
     let pages = usize::try_from(SUPERBLOCK_PAGES).expect("a small constant");
     let mut copies = [PageBuf::zeroed(pages), PageBuf::zeroed(pages)];
     for (slot, copy) in (0_u8..).zip(&mut copies) {
@@ -193,6 +210,18 @@ pub enum SuperblockError {
     /// Neither copy is a valid superblock of a supported format.
     #[error("{path}: {source}. {}", remedy(.source))]
     Bad { path: PathBuf, source: Failure },
+    #[error(
+        "{path}: begins with slice {index} of drive {drive}, so it is only a part of that drive. Nothing was \
+         changed. Use the path of the whole drive"
+    )]
+    /// The device begins with a slice other than the first.
+    NotFirstSlice { path: PathBuf, drive: DriveId, index: u8 },
+    #[error(
+        "{path}: slice {index} of drive {drive} should begin at byte {offset}, which holds {found}. Nothing was \
+         changed. The drive was partly overwritten; replace it (docs/guides/nodes-and-drives.md#replace-a-drive)"
+    )]
+    /// A slice is missing, or something else is in its place.
+    BadSlice { path: PathBuf, drive: DriveId, index: u8, offset: u64, found: String },
 }
 
 /// Returns advice for the operator about a drive that cannot be mounted or has failed.
@@ -239,9 +268,38 @@ pub fn drive_superblock(drive: &Drive) -> Result<Superblock, SuperblockError> {
     if drive.size < SUPERBLOCK_BYTES {
         return Err(SuperblockError::Truncated { path: path(), size: drive.size });
     }
-    let read = || read_superblock(&File::from(drive.fd.try_clone()?));
+    let read = || newest_superblock(&Reader::new(drive)?);
     let found = read().map_err(|source| SuperblockError::Io { path: path(), source })?;
     found.map_err(|source| SuperblockError::Bad { path: path(), source })
+}
+
+/// Divides an open drive into its slices, each with its superblock. `first` is the drive's own superblock.
+///
+/// # Errors
+/// Fails unless every slice is complete and in its place.
+pub fn checked_slices(drive: Drive, first: &Superblock) -> Result<Vec<(Drive, Superblock)>, SuperblockError> {
+    let (path, id) = (drive.path.clone(), first.drive);
+    if let Some(slice) = first.slice.filter(|slice| slice.index > 0) {
+        return Err(SuperblockError::NotFirstSlice { path, drive: id.whole(|_| true), index: slice.index });
+    }
+    if drive.size < first.device_bytes() {
+        let source = Failure::Shrunk { formatted: first.device_bytes(), current: drive.size };
+        return Err(SuperblockError::Bad { path, source });
+    }
+    let check = |(index, slice): (u8, Drive)| {
+        let found = match drive_superblock(&slice) {
+            Ok(found) if first.slice.is_none() || found.is_slice_of(first, index) => {
+                return Ok((slice, found));
+            }
+            Ok(found) => format!("the superblock of {}", found.drive),
+            Err(SuperblockError::Bad { source: Failure::NoSuperblock, .. }) => "no superblock".into(),
+            Err(error) => return Err(error),
+        };
+        Err(SuperblockError::BadSlice { path: path.clone(), drive: id, index, offset: slice.offset, found })
+    };
+    let slices =
+        slices::split(drive, first).map_err(|source| SuperblockError::Io { path: path.clone(), source })?;
+    (0..).zip(slices).map(check).collect()
 }
 
 /// Executes one step of the plan. Zeroes are really written, even to a file, so that a journal write never
@@ -278,7 +336,51 @@ mod tests {
             size: Some(256 << 20),
             preallocate: false,
             force: false,
+            slices: 1,
         }
+    }
+
+    fn slices_at(path: &Path) -> Result<Vec<(DriveId, u64)>, String> {
+        let drive = device::open(path, Access::ReadOnly, Duration::from_secs(5)).unwrap();
+        let slices = drive_superblock(&drive).and_then(|first| checked_slices(drive, &first));
+        Ok(slices.map_err(|e| e.to_string())?.iter().map(|(slice, _)| (slice.id, slice.offset)).collect())
+    }
+
+    #[test]
+    fn a_sliced_drive_is_refused_unless_every_slice_is_in_its_place() {
+        const SLICE: u64 = 256 << 20;
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("drive");
+        let sliced = FormatOptions { size: Some(2 * SLICE), slices: 2, ..options() };
+        let too_many = format(&path, &FormatOptions { slices: 3, ..sliced.clone() });
+        assert!(matches!(too_many, Err(FormatError::TooManySlices { .. })) && !path.exists());
+        let old = format(&path, &sliced).unwrap().drive;
+        assert_eq!(slices_at(&path), Ok(vec![(old, 0), (old.slice(1), SLICE)]));
+
+        let file = File::options().read(true).write(true).open(&path).unwrap();
+        let superblock_at = |offset| {
+            let mut page = vec![0; BLOCK];
+            file.read_exact_at(&mut page, offset).unwrap();
+            page
+        };
+        let old_second = superblock_at(SLICE);
+        // This is the state just before the last write of a format, and it needs no force.
+        file.write_all_at(&[0; BLOCK], 0).unwrap();
+        assert!(slices_at(&path).unwrap_err().contains("not a blockd drive"));
+        let new = format(&path, &sliced).unwrap().drive;
+        let (first, second) = (superblock_at(0), superblock_at(SLICE));
+        for (pages, expected) in [
+            ([&first, &old_second], format!("holds the superblock of {}", old.slice(1))),
+            ([&first, &first], format!("holds the superblock of {new}")),
+            ([&first, &vec![0; BLOCK]], format!("slice 1 of drive {new} should begin at byte {SLICE}")),
+            ([&second, &first], format!("begins with slice 1 of drive {new}")),
+        ] {
+            file.write_all_at(pages[0], 0).and_then(|()| file.write_all_at(pages[1], SLICE)).unwrap();
+            let error = slices_at(&path).unwrap_err();
+            assert!(error.contains(&expected), "{error}");
+        }
+        file.write_all_at(&first, 0).and_then(|()| file.set_len(2 * SLICE - 4096)).unwrap();
+        assert!(slices_at(&path).unwrap_err().contains("but was formatted with 536870912"));
     }
 
     #[test]
@@ -351,7 +453,7 @@ mod tests {
             let e = drive_superblock(&drive).unwrap_err().to_string();
             let has = format!("drive: has {} bytes, less than the 131072", size / 4096 * 4096);
             assert!(e.contains(&has) && e.contains("Check the path"), "{e}");
-            let e = crate::tools::inspect::inspect(&drive).unwrap_err().to_string();
+            let e = crate::tools::inspect::inspect(drive, 0).unwrap_err().to_string();
             assert!(e.contains(&has), "{e}");
         }
         // A drive that is large enough for the superblocks is judged by their contents.

@@ -5,14 +5,13 @@
 //! rejects. `docs/internals/disk-format.md` describes them.
 
 use crate::device::Drive;
+use crate::device::slices::{self, Reader};
 use crate::tools::format::{SuperblockError, drive_superblock};
+use proto::DriveId;
 use proto::limits::BLOCK;
-use proto::{DriveId, PageBuf};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use store::format::entry;
 use store::format::header::{HEADER_PAGES_MAX, Header};
 use store::format::page::{
@@ -31,23 +30,29 @@ pub enum InspectError {
     /// The drive has no usable superblock.
     #[error(transparent)]
     Drive(#[from] SuperblockError),
+    /// The drive has only this many slices.
+    #[error("there is no such slice; the drive has {0}, and they are numbered from 0")]
+    NoSlice(u8),
 }
 
 /// Number of table or record pages read per I/O. Each page has two slots on disk.
 const READ_BATCH_PAGES: u64 = 128;
 
-/// Returns the drive's metadata as JSON. Damaged record and table pages are listed in the result.
+/// Returns the metadata of one slice of the drive as JSON. Damaged record and table pages are listed in the result.
 ///
 /// # Errors
 /// Fails if the drive cannot be read or has no valid superblock.
-pub fn inspect(drive: &Drive) -> Result<Value, InspectError> {
-    let file = File::from(drive.fd.try_clone()?);
-    let superblock = drive_superblock(drive)?;
+pub fn inspect(drive: Drive, slice: u8) -> Result<Value, InspectError> {
+    let (first, size) = (drive_superblock(&drive)?, drive.size);
+    let drive = slices::split(drive, &first)?.into_iter().nth(slice.into());
+    let drive = drive.ok_or(InspectError::NoSlice(first.slice_count()))?;
+    let (file, superblock) = (Reader::new(&drive)?, drive_superblock(&drive)?);
     let (records, bad_records) = records(&file, &superblock)?;
     Ok(json!({
         "schema": "drive.inspect/1",
         "path": drive.path.display().to_string(),
-        "size": drive.size,
+        "size": size,
+        "offset": drive.offset,
         "superblock": describe_superblock(&superblock),
         "records": records,
         "damaged_record_pages": bad_records,
@@ -62,6 +67,8 @@ fn describe_superblock(superblock: &Superblock) -> Value {
         "cluster": crate::config::format_cluster(superblock.cluster),
         "node": superblock.node.0,
         "drive": superblock.drive.to_string(),
+        "slice": superblock.slice.map_or(0, |slice| slice.index),
+        "slices": superblock.slice_count(),
         "sequence": superblock.sequence,
         "clean": superblock.clean,
         "boot": hex::encode(superblock.boot_id),
@@ -88,16 +95,10 @@ fn describe_superblock(superblock: &Superblock) -> Value {
     })
 }
 
-fn read(file: &File, offset: u64, pages: usize) -> io::Result<PageBuf> {
-    let mut buf = PageBuf::zeroed(pages);
-    file.read_exact_at(buf.bytes_mut(), offset)?;
-    Ok(buf)
-}
-
 /// Calls `each` for every page of a zone with the page's index and the body of its newest slot. The body is
 /// `None` if both slots are damaged. `at` maps a page index to its byte offset.
 fn pages(
-    file: &File,
+    file: &Reader,
     drive: DriveId,
     zone: Zone,
     (count, at): (u64, impl Fn(u64) -> u64),
@@ -106,7 +107,7 @@ fn pages(
     let mut page = 0;
     while page < count {
         let page_count = READ_BATCH_PAGES.min(count - page);
-        let buf = read(file, at(page), usize::try_from(2 * page_count).expect("a small batch"))?;
+        let buf = file.read_pages(at(page), usize::try_from(2 * page_count).expect("a small batch"))?;
         for (index, both) in (page..).zip(buf.bytes().chunks_exact(2 * BLOCK)) {
             each(index, newest_slot(both, zone, drive, index).map(|(_, _, body)| body));
         }
@@ -116,7 +117,7 @@ fn pages(
 }
 
 /// Returns all records, and the indexes of the damaged record pages.
-fn records(file: &File, superblock: &Superblock) -> io::Result<(Vec<Value>, Vec<u64>)> {
+fn records(file: &Reader, superblock: &Superblock) -> io::Result<(Vec<Value>, Vec<u64>)> {
     let layout: &Layout = &superblock.layout;
     let (mut found, mut damaged) = (Vec::new(), Vec::new());
     pages(
@@ -211,7 +212,7 @@ fn replica(record: &ReplicaRecord) -> Value {
     })
 }
 
-fn table(file: &File, superblock: &Superblock) -> io::Result<Value> {
+fn table(file: &Reader, superblock: &Superblock) -> io::Result<Value> {
     let layout = &superblock.layout;
     let (mut used, mut damaged) = (0_u64, Vec::new());
     let mut per_branch: BTreeMap<u64, u64> = BTreeMap::new();
@@ -245,13 +246,13 @@ fn table(file: &File, superblock: &Superblock) -> io::Result<Value> {
 
 /// Follows the chain of batches from the journal's tail and reports where it ends. Unlike recovery, it does
 /// not check the payloads.
-fn journal(file: &File, superblock: &Superblock) -> io::Result<Value> {
+fn journal(file: &Reader, superblock: &Superblock) -> io::Result<Value> {
     let layout = &superblock.layout;
     let (mut position, mut seq, mut prev) = (superblock.tail, superblock.tail_seq, superblock.tail_prev);
     let (mut batches, mut entries, mut blocks) = (0_u64, 0_u64, 0_u64);
     let end = loop {
         position = layout.batch_start(position);
-        let first = read(file, layout.journal(position), 1)?;
+        let first = file.read_pages(layout.journal(position), 1)?;
         let Some(page_count) = Header::claimed_pages(first.bytes(), superblock.drive) else {
             break "no header";
         };
@@ -259,7 +260,7 @@ fn journal(file: &File, superblock: &Superblock) -> io::Result<Value> {
         if page_count > left {
             break "a header that crosses the end of the ring";
         }
-        let header_pages = read(file, layout.journal(position), page_count)?;
+        let header_pages = file.read_pages(layout.journal(position), page_count)?;
         let Some((header, crc, units)) = Header::decode(header_pages.bytes(), superblock.drive) else {
             break "a damaged header";
         };

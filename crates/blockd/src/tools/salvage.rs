@@ -10,11 +10,12 @@
 //! The result is known to be current only if every in-sync replica was read. Otherwise the [`Report`] marks
 //! the range as stale. See `docs/guides/salvage.md`.
 
+use crate::device::slices::{self, Reader};
 use crate::device::{Access, Drive, READ_ONLY_LOCK_WAIT, open};
 use crate::state_dir::boot_id;
 use proto::inventory::{BranchInventory, ReplicaInventory};
 use proto::keys::{Cipher, DataKeyId};
-use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, EXTENT, LINEAGE_BITS};
+use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, EXTENT, LINEAGE_BITS, SLICES_MAX};
 use proto::message::View;
 use proto::record::Checksum;
 use proto::{BranchId, ChunkIndex, ClusterId, DriveId, Epoch, Generation, Generations, Geometry};
@@ -26,11 +27,13 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use store::event::{Event, IoOp, IoResult};
+use store::format::mkfs::slice_bytes;
+use store::format::superblock::{Slice, Superblock};
 use store::inspect::superblock;
 use store::view::{BlockView, BytesAt};
 use store::{Effect, MountParams, Store};
 
-/// Maximum number of drives in one run. Sets of drives are stored as 128-bit masks.
+/// Maximum number of drives in one run, counting each slice. Sets of drives are stored as 128-bit masks.
 pub const DRIVES_MAX: usize = 128;
 const BLOCKS: usize = BLOCKS_PER_EXTENT as usize;
 
@@ -45,7 +48,7 @@ pub enum SalvageError {
     #[error("the drives belong to different clusters: {0} and {1}")]
     Clusters(String, String),
     /// More than [`DRIVES_MAX`] drives were given.
-    #[error("{0} drives were given, but at most {DRIVES_MAX} are supported")]
+    #[error("{0} drives or slices were given, but at most {DRIVES_MAX} are supported")]
     TooMany(usize),
     /// No volume or branch has this name.
     #[error("no volume \"{0}\" is on these drives. Omit the volume name to list all volumes")]
@@ -75,7 +78,7 @@ pub enum SalvageError {
 /// A drive and the store that was mounted on it.
 struct Source {
     drive: Drive,
-    file: File,
+    file: Reader,
     store: Store,
     /// Why a regular mount fails, if it does. An unknown amount of flushed data is then missing.
     damage: Option<String>,
@@ -175,7 +178,7 @@ pub struct Salvage {
 }
 
 /// Reads `blocks` blocks. Unreadable blocks are returned as zeroes, which then fail their checksum.
-fn read(file: &File, offset: u64, blocks: usize) -> PageBuf {
+fn read(file: &Reader, offset: u64, blocks: usize) -> PageBuf {
     let mut buf = PageBuf::zeroed(blocks);
     if file.read_exact_at(buf.bytes_mut(), offset).is_err() {
         for (at, page) in (offset..).step_by(BLOCK).zip(buf.bytes_mut().chunks_exact_mut(BLOCK)) {
@@ -189,13 +192,13 @@ fn read(file: &File, offset: u64, blocks: usize) -> PageBuf {
 
 /// Drives `store` through its mount, executing reads and discarding writes. If `strict` is false, unreadable
 /// blocks read as zeroes instead of failing the mount.
-fn mount_store(drive: &Drive, file: &File, mut store: Store, strict: bool) -> Result<Store, String> {
+fn mount_store(drive: &Drive, file: &Reader, mut store: Store, strict: bool) -> Result<Store, String> {
     let mut pending_io = Vec::new();
     while !store.is_mounted() {
         while let Some(effect) = store.poll() {
             match effect {
                 Effect::Io { io, op } => pending_io.push((io, op)),
-                Effect::Failed(reason) => return Err(format!("{}: {reason}", drive.path.display())),
+                Effect::Failed(reason) => return Err(format!("{}: {reason}", name(drive))),
                 _ => {}
             }
         }
@@ -218,14 +221,43 @@ fn mount_store(drive: &Drive, file: &File, mut store: Store, strict: bool) -> Re
     Ok(store)
 }
 
+/// Names a drive or a slice in messages.
+fn name(drive: &Drive) -> String {
+    let slice = drive.siblings.as_ref().map(|_| format!(" (slice {})", drive.offset / drive.size));
+    format!("{}{}", drive.path.display(), slice.unwrap_or_default())
+}
+
+/// Reads the superblock leniently, because one intact copy is enough.
+fn lenient_superblock(file: &Reader) -> anyhow::Result<Superblock> {
+    let copies = &mut |at, blocks: u32| Ok::<_, io::Error>(read(file, at, blocks as usize).freeze());
+    Ok(superblock(copies).map_err(|error| anyhow::anyhow!("{error}"))?.1)
+}
+
+/// Opens a drive and divides it into its slices.
+///
+/// If the start of the device was overwritten, its size tells where the further slices could be.
+fn open_slices(path: &Path) -> anyhow::Result<Vec<Drive>> {
+    let drive = open(path, Access::ReadOnly, READ_ONLY_LOCK_WAIT)?;
+    let at = |start| lenient_superblock(&Reader { file: drive.fd.try_clone()?.into(), start });
+    let further = |slice: Slice| {
+        let bytes = slice_bytes(drive.size, slice.count);
+        let found = at(u64::from(slice.index) * bytes).ok()?;
+        (found.slice == Some(slice) && found.layout.pages * BLOCK as u64 == bytes).then_some(found)
+    };
+    let mut positions =
+        (2..=SLICES_MAX).flat_map(|count| (1..count).map(move |index| Slice { index, count }));
+    let found = at(0).or_else(|error| positions.find_map(further).ok_or(error));
+    let found = found.map_err(|error| anyhow::anyhow!("{}: {error}", path.display()))?;
+    Ok(slices::split(drive, &found)?)
+}
+
 impl Source {
     /// Mounts a drive normally, and falls back to the store's salvage mode if that fails.
-    fn open(path: &Path, boot_id: [u8; 16]) -> anyhow::Result<(ClusterId, Source)> {
-        let drive = open(path, Access::ReadOnly, READ_ONLY_LOCK_WAIT)?;
-        let file = File::from(drive.fd.try_clone()?);
-        // Read leniently, because one intact superblock copy is enough.
-        let copies = &mut |at, blocks: u32| Ok::<_, io::Error>(read(&file, at, blocks as usize).freeze());
-        let (_, header) = superblock(copies).map_err(|e| anyhow::anyhow!("{}: {e}", path.display()))?;
+    fn open(drive: Drive, boot_id: [u8; 16]) -> anyhow::Result<(ClusterId, Source)> {
+        let file = Reader::new(&drive)?;
+        let header =
+            lenient_superblock(&file).map_err(|error| anyhow::anyhow!("{}: {error}", name(&drive)))?;
+        anyhow::ensure!(header.drive == drive.id, "{}: holds {} instead", name(&drive), header.drive);
         let params = MountParams {
             size: drive.size,
             boot_id,
@@ -253,13 +285,20 @@ impl Salvage {
     /// # Errors
     /// Fails if no drive is usable, if the drives belong to different clusters, or if there are too many.
     pub fn open(paths: &[PathBuf]) -> Result<Salvage, SalvageError> {
-        if paths.len() > DRIVES_MAX {
-            return Err(SalvageError::TooMany(paths.len()));
-        }
         let boot = boot_id()?;
         let (mut sources, mut unreadable, mut cluster) = (Vec::new(), Vec::new(), None);
+        let mut drives = Vec::new();
         for path in paths {
-            match Source::open(path, boot) {
+            match open_slices(path) {
+                Ok(slices) => drives.extend(slices),
+                Err(reason) => unreadable.push(reason.to_string()),
+            }
+        }
+        if drives.len() > DRIVES_MAX {
+            return Err(SalvageError::TooMany(drives.len()));
+        }
+        for drive in drives {
+            match Source::open(drive, boot) {
                 Ok((owner, source)) => {
                     let first = *cluster.get_or_insert(owner);
                     if first != owner {
@@ -569,7 +608,9 @@ impl Salvage {
 
     /// Returns the paths of the drives in use.
     pub fn drives(&self) -> impl Iterator<Item = &Path> {
-        self.sources.iter().map(|p| p.drive.path.as_path())
+        self.sources
+            .chunk_by(|a, b| a.drive.path == b.drive.path)
+            .map(|slices| slices[0].drive.path.as_path())
     }
 
     /// Returns one message per drive that is damaged but still in use.

@@ -32,7 +32,7 @@ use tonic::{Code, Request, Response, Status};
 /// Starts the daemon on a new thread. `prepare` configures the fake node.
 fn start_daemon(
     config: &Config,
-    prepare: impl FnOnce(&mut FakeNode) + Send + 'static,
+    prepare: impl Fn(&mut FakeNode) + Send + Sync + 'static,
 ) -> (JoinHandle<StopOutcome>, mpsc::Receiver<&'static str>) {
     let ((event_tx, events), (echo, _)) = (mpsc::channel(), mpsc::channel());
     let (config, path) = (config.clone(), config.state_dir.join("../blockd.toml"));
@@ -40,7 +40,7 @@ fn start_daemon(
         let log = daemon::logging::start("warn", LogFormat::Logfmt);
         startup::run(&config, path, log, |params| {
             assert_eq!((params.node, params.cluster.0, params.process.0), (NodeId(5), CLUSTER, 1));
-            let mut fake = FakeNode::new(echo, event_tx);
+            let mut fake = FakeNode::new(echo.clone(), event_tx.clone());
             prepare(&mut fake);
             fake
         })
@@ -284,7 +284,7 @@ fn node_joins_serves_reports_status_and_stops_cleanly() {
         // The TCP port must not serve the admin API.
         let mut tcp_client = BlockdAdminClient::connect(format!("http://{admin}")).await.unwrap();
         let path = dir.path().join("drive").display().to_string();
-        let add = AddDriveRequest { path, format: true, force: "mine now".into(), pool: String::new() };
+        let add = AddDriveRequest { path, format: true, force: "mine now".into(), ..Default::default() };
         for refused in [
             tcp_client.shutdown(ShutdownRequest { reason: "by the port".into() }).await.map(|_| ()),
             tcp_client.add_drive(add).await.map(|_| ()),

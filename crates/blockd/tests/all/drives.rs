@@ -61,7 +61,7 @@ impl TestShard {
         path
     }
     fn add(&self, path: &Path) -> Result<u64, String> {
-        add(&self.member, path, None, "", "").map(|(_, size)| size).map_err(|e| e.to_string())
+        add(&self.member, path, None, "", "").map(|mounted| mounted.size).map_err(|e| e.to_string())
     }
     fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
@@ -98,7 +98,7 @@ impl TestShard {
         claims.find(|claimed| claimed.drive.is_some_and(|(id, _)| id == drive)).map(|claimed| claimed.path)
     }
     fn stop(self) {
-        self.member.shard().send(ToShard::Stop);
+        self.member.shards().get(0).send(ToShard::Stop);
         assert_eq!(self.thread.join().unwrap(), StopOutcome::Clean);
     }
 }
@@ -139,10 +139,34 @@ fn add_reports_the_store_error_and_a_failed_drive_can_be_added_again() {
     assert!(shard.add(&path).unwrap_err().contains("journal ends before"), "the second mount fails too");
     assert_eq!(shard.add(&path), Ok(256 << 20));
     let (tx, rx) = mpsc::channel();
-    shard.member.shard().send(ToShard::Status(Box::new(move |s| tx.send(s).unwrap())));
+    shard.member.shards().get(0).send(ToShard::Status(Box::new(move |s| tx.send(s).unwrap())));
     let drives = rx.recv().unwrap().drives;
     assert_eq!(drives.len(), 1, "the failed entries were replaced: {drives:?}");
     assert_eq!((&drives[0].state, drives[0].drive), (&DriveState::Serving, 102));
+    shard.stop();
+}
+
+#[test]
+fn slices_wait_for_the_feature_level_and_fail_together() {
+    let failure = Failure::Io { errno: 5, offset: 4096 };
+    let shard = start(vec![DriveState::Serving, DriveState::Failed(failure)]);
+    let path = shard.path("drive");
+    let options = FormatOptions { size: Some(512 << 20), slices: 2, ..format_options() };
+    let drive = format(&path, &options).unwrap().drive;
+    assert!(shard.add(&path).unwrap_err().contains("needs feature level 3"));
+
+    // A drive that another state directory has mounted needs no level, and may have lost its cache.
+    let file = std::fs::File::options().read(true).write(true).open(&path).unwrap();
+    let mut superblock = blockd::tools::format::read_superblock(&file).unwrap().unwrap();
+    superblock.add_mount(proto::MountId(1));
+    std::os::unix::fs::FileExt::write_all_at(&file, superblock.encode().bytes(), 0).unwrap();
+    assert!(shard.add(&path).unwrap_err().contains("I/O error 5"));
+    assert!(shard.member.state.has_failed(&drive.slice(1).to_string()).unwrap());
+
+    // The first slice was serving, and has released the lock because the second has failed.
+    drop(device::open(&path, Access::ReadWrite, device::LOCK_WAIT).unwrap());
+    shard.member.mounts.claims().wait_until_released(&path);
+    assert_eq!(shard.add(&path), Ok(512 << 20));
     shard.stop();
 }
 

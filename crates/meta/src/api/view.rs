@@ -111,6 +111,10 @@ pub struct ClusterView {
     pub resync_left: u64,
     /// The combined resync rate in bytes per second.
     pub resync_rate: u64,
+    /// The value of the setting `rebuild_pace`.
+    pub rebuild_pace: String,
+    /// The share of the time in which resyncs copy, in percent. `None` if the feature level is too low for pacing.
+    pub rebuild_share_percent: Option<u8>,
 }
 
 /// The output of `cluster versions`.
@@ -270,6 +274,8 @@ pub struct DriveView {
     pub pool: Option<String>,
     /// The media type, if it is known.
     pub media: Option<crate::pools::Media>,
+    /// The slices, if the drive has several. The other fields describe them together.
+    pub slices: Vec<DriveView>,
 }
 
 /// The unhealthy replicas of a volume on one drive.

@@ -38,7 +38,12 @@ impl Service {
             {
                 return Ok(Decided::Command(Op::DriveAdd { node, drive, capacity, path }));
             }
-            PoolRequest::Change(op) => (op, None),
+            PoolRequest::Change(mut op) => {
+                if let PoolOp::Assign { drives, .. } = &mut op {
+                    drives.extend(Vec::from_iter(drives.iter().flat_map(|drive| state.slices_of(*drive))));
+                }
+                (op, None)
+            }
             PoolRequest::Move { name, pool, domain, zones, used } => {
                 let volume = find_volume(state, &name)?;
                 let old = state.placement(volume);

@@ -70,6 +70,8 @@ pub fn status(
         provisioned: view.provisioned,
         resync_left: view.resync_left,
         resync_rate: view.resync_rate,
+        rebuild_pace: view.rebuild_pace,
+        rebuild_share_percent: view.rebuild_share_percent.unwrap_or(0).into(),
     }
 }
 
@@ -129,7 +131,15 @@ pub fn stop(view: StopImpactView, metads: Vec<u64>) -> v1::StopCheck {
 }
 
 pub fn drive(view: DriveView) -> v1::Drive {
+    let slice = |DriveView { drive, state, capacity, used, replicas, .. }| v1::DriveSlice {
+        id: drive.0,
+        state,
+        capacity,
+        used,
+        replicas,
+    };
     v1::Drive {
+        slices: view.slices.into_iter().map(slice).collect(),
         id: view.drive.0,
         node: view.node.0,
         node_name: view.node_name,
@@ -339,7 +349,7 @@ pub fn trashed(view: TrashView) -> v1::TrashedVolume {
 pub fn chunk(state: &meta::MetaState, index: ChunkIndex, c: &Configuration) -> v1::Chunk {
     let replica = |m: &proto::Member| v1::Replica {
         node: m.location.node.0,
-        drive: m.location.drive.0,
+        drive: state.whole_drive(m.location.drive).0,
         incarnation: m.location.incarnation.0,
         state: match m.state {
             MemberState::InSync => v1::ReplicaState::InSync,

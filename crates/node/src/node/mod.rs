@@ -187,17 +187,18 @@ impl Node {
 
     /// Returns the earliest timer of any part.
     fn next_deadline(&self) -> Time {
+        let handshakes_wait = self.drives.any_mounting() && !self.links.pending_handshakes().is_empty();
         let deadlines = [
             self.drives.next_wake(),
             self.attachments.next_wake(self.metad.has_leader(), &self.verifications),
             self.leases.next_wake(),
-            self.links.next_wake(),
+            self.links.earliest_wake(),
             self.read_cache.next_wake(),
             self.resyncs.next_wake(),
             self.metad.next_wake(),
             self.usage_scans.next_wake(),
             self.corruption.next_wake(),
-            if self.links.pending_handshakes().is_empty() { Time::NEVER } else { self.mount_deadline },
+            if handshakes_wait { self.mount_deadline } else { Time::NEVER },
             self.shutdown.map_or(Time::NEVER, Shutdown::deadline),
         ];
         deadlines.into_iter().fold(Time::NEVER, Time::min)
@@ -248,8 +249,9 @@ impl Node {
         self.drives.submit_batches(&mut self.outbox);
         // This comes before the deadline is computed, because a store with an open batch is always due.
         self.run_tasks(now);
-        // Guest I/O alone needs no maintenance, but resyncs and shutdown advance on I/O completions.
-        let forced = self.outbox.needs_maintenance || self.resyncs.is_active() || self.shutdown.is_some();
+        self.attachments.finish_iteration(self.metad.has_leader(), &self.verifications);
+        // Guest I/O alone needs no maintenance, but a shutdown advances on I/O completions.
+        let forced = self.outbox.needs_maintenance || self.shutdown.is_some();
         let mut deadline = if forced { now } else { self.next_deadline() };
         if deadline <= now {
             self.maintain(now);
@@ -288,6 +290,7 @@ impl Node {
         self.run_tasks(now);
         self.advance_shutdown(now);
         self.run_tasks(now);
+        self.attachments.reset_timers();
     }
 
     /// Runs queued tasks and routes the resyncs' output until neither is left.
@@ -315,6 +318,7 @@ impl Node {
 
     /// Passes an event to a session, and then lets it send the writes that the links have room for.
     fn run_session(&mut self, now: Time, id: AttachmentId, instance: Instance, event: volume::Event) {
+        self.attachments.touch(id);
         self.step_session(now, id, instance, event);
         while self.may_send_write(now, id, instance) {
             self.step_session(now, id, instance, volume::Event::SendWrite);
@@ -347,6 +351,7 @@ impl Node {
 
     /// Passes an event to a snapshot reader and handles its effects.
     fn run_reader(&mut self, now: Time, id: AttachmentId, instance: Instance, event: ReaderEvent) {
+        self.attachments.touch(id);
         let Some((reader, _)) = self.attachments.running_reader(id, instance) else { return };
         reader.handle(now, event);
         while let Some((reader, source)) = self.attachments.running_reader(id, instance)
@@ -355,6 +360,7 @@ impl Node {
             if let ReaderEffect::Send { node, frame } = effect {
                 self.send_request(now, source, instance, node, frame);
             } else {
+                self.outbox.needs_maintenance |= matches!(effect, ReaderEffect::SnapshotDeleted);
                 self.with_attachments(now, |attachments, cx| {
                     attachments.on_reader_effect(cx, id, instance, effect)
                 });

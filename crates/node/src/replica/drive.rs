@@ -264,6 +264,15 @@ impl Drive {
         self.update_status(now);
     }
 
+    /// Fails the drive, even during its mount. Only a removal replaces an earlier failure.
+    pub(super) fn stop(&mut self, now: Time, failure: Failure, outbox: &mut Outbox) {
+        match self.state {
+            StoreState::Mounting | StoreState::Mounted => self.send(outbox, store::Event::Fail(failure)),
+            StoreState::Failed if failure == Failure::Removed => self.on_removed(now, outbox),
+            StoreState::Failed | StoreState::Closed => {}
+        }
+    }
+
     /// Stops using a drive that the operator has removed from the cluster.
     pub(super) fn on_removed(&mut self, now: Time, outbox: &mut Outbox) {
         match self.state {
@@ -477,6 +486,8 @@ impl Drive {
             view.journal = JournalUsage {
                 used_bytes: usage.journal_used * block,
                 size_bytes: usage.journal_capacity * block,
+                data_bytes: usage.data_bytes,
+                write_through: usage.write_through,
             };
             view.corruption = CorruptionCounters {
                 bad_blocks: usage.bad_blocks as u64,

@@ -218,6 +218,12 @@ impl Drives {
         }
     }
 
+    /// Stops a drive for a reason that its store cannot see.
+    pub fn stop(&mut self, now: Time, handle: u32, failure: Failure, outbox: &mut Outbox) {
+        let Some(&index) = self.by_handle.get(&handle) else { return };
+        self[index].stop(now, failure, outbox);
+    }
+
     /// Notifies the stores that have received requests from `source` that it has closed.
     pub fn on_source_closed(&mut self, source: Source, outbox: &mut Outbox) {
         self.all.iter_mut().for_each(|drive| drive.on_source_closed(outbox, source));

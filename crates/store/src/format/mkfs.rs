@@ -1,10 +1,16 @@
 //! Formatting: the sequence of writes that initializes an empty drive.
 
 use crate::format::layout::{Layout, LayoutError};
-use crate::format::superblock::Superblock;
+use crate::format::superblock::{Slice, Superblock};
 use arrayvec::ArrayVec;
-use proto::limits::BLOCK;
+use proto::limits::{BLOCK, DRIVE_MIN, JOURNAL_DIVISOR, JOURNAL_MAX, JOURNAL_MIN, SLICES_MAX};
 use proto::{ClusterId, DriveId, MountId, NodeId, Payload};
+
+/// The length of a slice is a multiple of this, so that its extents are aligned like those of a whole device.
+const SLICE_ALIGNMENT: u64 = 1 << 20;
+/// The slices of a drive divide [`JOURNAL_MAX`] among them, but by no more than this. A smaller journal would make
+/// writeback less efficient.
+const JOURNAL_SHARES_MAX: u8 = 4;
 
 /// The parameters for formatting a drive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,7 +59,66 @@ pub enum FormatStep {
 /// Fails if the drive is too small or too large.
 pub fn format(params: &FormatParams) -> Result<Vec<FormatStep>, LayoutError> {
     let layout = Layout::plan(params.size, params.journal)?;
-    let superblock = Superblock {
+    Ok(vec![
+        FormatStep::Zero { offset: 0, length: layout.data_start * BLOCK as u64 },
+        FormatStep::Flush,
+        FormatStep::Write { offset: Layout::superblock(0), bytes: first_superblock(params, layout).encode() },
+        FormatStep::Flush,
+    ])
+}
+
+/// Returns the length in bytes of each of `count` slices on a device of `size` bytes.
+pub fn slice_bytes(size: u64, count: u8) -> u64 {
+    size / u64::from(count) / SLICE_ALIGNMENT * SLICE_ALIGNMENT
+}
+
+/// Computes the zones of each of `count` slices on a device of `size` bytes.
+///
+/// # Errors
+///
+/// Fails if a slice would be too small or too large for a drive.
+pub fn slice_layout(size: u64, count: u8) -> Result<Layout, LayoutError> {
+    let bytes = slice_bytes(size, count);
+    if bytes < DRIVE_MIN {
+        return Err(LayoutError::TooSmall);
+    }
+    let journal_max = JOURNAL_MAX / u64::from(count.min(JOURNAL_SHARES_MAX));
+    Layout::plan(bytes, Some((bytes / JOURNAL_DIVISOR).clamp(JOURNAL_MIN, journal_max)))
+}
+
+/// Returns the steps that format a device as `count` slices. `params.drive` must come from [`DriveId::for_sliced`], and
+/// `params.journal` is ignored.
+///
+/// A device is recognized by the superblock of its first slice. That one is erased first and written last, so an
+/// interrupted format leaves a device that is not a drive, and that can simply be formatted again.
+///
+/// # Errors
+///
+/// Fails if a slice would be too small or too large for a drive.
+///
+/// # Panics
+///
+/// Panics unless `count` is between 2 and [`SLICES_MAX`], and the id is that of a sliced drive.
+pub fn format_sliced(params: &FormatParams, count: u8) -> Result<Vec<FormatStep>, LayoutError> {
+    assert!((2..=SLICES_MAX).contains(&count), "a device cannot have {count} slices");
+    assert_eq!(params.drive, DriveId::for_sliced(params.drive.0), "the id has no room for a slice's index");
+    let layout = slice_layout(params.size, count)?;
+    let start = |index: u8| u64::from(index) * layout.pages * BLOCK as u64;
+    let zero = |index| FormatStep::Zero { offset: start(index), length: layout.data_start * BLOCK as u64 };
+    let write = |index| {
+        let (drive, slice) = (params.drive.slice(index), Some(Slice { index, count }));
+        let superblock = Superblock { drive, slice, ..first_superblock(params, layout) };
+        FormatStep::Write { offset: start(index) + Layout::superblock(0), bytes: superblock.encode() }
+    };
+    let mut steps = vec![zero(0), FormatStep::Flush];
+    steps.extend((1..count).map(zero).chain([FormatStep::Flush]));
+    steps.extend((1..count).map(write).chain([FormatStep::Flush, write(0), FormatStep::Flush]));
+    Ok(steps)
+}
+
+fn first_superblock(params: &FormatParams, layout: Layout) -> Superblock {
+    Superblock {
+        slice: None,
         compatible: 0,
         sequence: 1,
         cluster: params.cluster,
@@ -80,13 +145,7 @@ pub fn format(params: &FormatParams) -> Result<Vec<FormatStep>, LayoutError> {
         layout,
         mounts: ArrayVec::new(),
         dropped: Vec::new(),
-    };
-    Ok(vec![
-        FormatStep::Zero { offset: 0, length: layout.data_start * BLOCK as u64 },
-        FormatStep::Flush,
-        FormatStep::Write { offset: Layout::superblock(0), bytes: superblock.encode() },
-        FormatStep::Flush,
-    ])
+    }
 }
 
 impl crate::medium::Medium {
@@ -102,5 +161,45 @@ impl crate::medium::Medium {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn params(size: u64) -> FormatParams {
+        let drive = DriveId::for_sliced(0xabcd_1234);
+        FormatParams { size, cluster: ClusterId(1), node: NodeId(2), drive, journal: None }
+    }
+
+    #[test]
+    fn first_superblock_of_a_sliced_drive_is_written_after_everything_else_is_flushed() {
+        let steps = format_sliced(&params((3 << 30) + 8192), 3).unwrap();
+        assert!(matches!(steps[..2], [FormatStep::Zero { offset: 0, .. }, FormatStep::Flush]));
+        let [.., FormatStep::Flush, FormatStep::Write { offset: 0, bytes }, FormatStep::Flush] = &steps[..]
+        else {
+            panic!("the first superblock is not last");
+        };
+        let first = Superblock::decode(bytes.bytes()).unwrap().unwrap();
+        assert_eq!((first.drive, first.device_bytes()), (DriveId(0xabcd_0000), 3 << 30));
+        let mut indexes = Vec::new();
+        for step in &steps {
+            let FormatStep::Write { offset, bytes } = step else { continue };
+            assert_eq!(bytes.bytes()[32], 1, "an older release must refuse every slice");
+            let found = Superblock::decode(bytes.bytes()).unwrap().unwrap();
+            let index = u8::try_from(offset >> 30).unwrap();
+            assert!(found.is_slice_of(&first, index) && !found.is_slice_of(&first, (index + 1) % 3));
+            indexes.push(index);
+        }
+        assert_eq!(indexes, [1, 2, 0]);
+    }
+
+    #[test]
+    fn slices_share_the_journal_space_and_have_a_minimum_size() {
+        let journals = |count| slice_layout(4 << 40, count).unwrap().journal_pages * 4096 * u64::from(count);
+        assert_eq!([2, 4, 8].map(journals), [JOURNAL_MAX, JOURNAL_MAX, 2 * JOURNAL_MAX]);
+        assert!(format_sliced(&params(2 * DRIVE_MIN), 2).is_ok());
+        assert_eq!(format_sliced(&params(2 * DRIVE_MIN - 4096), 2), Err(LayoutError::TooSmall));
     }
 }

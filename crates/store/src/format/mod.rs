@@ -10,7 +10,7 @@ pub mod entry;
 pub mod header;
 pub mod inspect;
 pub mod layout;
-mod mkfs;
+pub mod mkfs;
 pub mod page;
 pub mod superblock;
 

@@ -11,7 +11,7 @@ use super::crc_without;
 use crate::event::Failure;
 use crate::format::layout::{Layout, SUPERBLOCK_PAGES};
 use arrayvec::ArrayVec;
-use proto::limits::BLOCK;
+use proto::limits::{BLOCK, SLICES_MAX};
 use proto::message::DriveOwner;
 use proto::{ClusterId, DriveId, MountId, NodeId, PageBuf, Payload};
 use zerocopy::little_endian::{U16, U32, U64, U128};
@@ -22,7 +22,9 @@ const MAGIC: [u8; 8] = *b"BLOCKDSB";
 pub const VERSION: u16 = 7;
 /// The incompatible feature bits that this code supports. Any other such bit prevents mounting. Unknown
 /// *compatible* bits are preserved and ignored.
-pub const KNOWN_INCOMPATIBLE: u64 = 0;
+pub const KNOWN_INCOMPATIBLE: u64 = INCOMPATIBLE_SLICED;
+/// The incompatible feature bit of a store that is one of several on its device.
+pub const INCOMPATIBLE_SLICED: u64 = 1;
 /// The read-only feature bits that this code supports. Any other such bit also prevents mounting, because
 /// there is no read-only mount.
 pub const KNOWN_READ_ONLY: u64 = 0;
@@ -47,6 +49,17 @@ pub struct EntryId {
     pub index: u32,
 }
 
+/// The position of a store on a device that is divided into equal slices.
+///
+/// Slice `index` starts at `index` times [`Layout::pages`], and its id is [`DriveId::slice`] of the first one's.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Slice {
+    /// The number of this slice, from 0.
+    pub index: u8,
+    /// The number of slices on the device, from 2 to [`SLICES_MAX`].
+    pub count: u8,
+}
+
 /// A verified, decoded superblock.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Superblock {
@@ -60,6 +73,8 @@ pub struct Superblock {
     pub node: NodeId,
     /// The drive's id.
     pub drive: DriveId,
+    /// Set if the store is a slice of its device. All other fields then describe only this slice.
+    pub slice: Option<Slice>,
     /// True if the drive was shut down cleanly, with everything flushed.
     pub clean: bool,
     /// True if metad confirmed this mount, or an earlier mount in the same boot. Only a trusted drive serves.
@@ -169,6 +184,8 @@ struct Raw {
     record_end: U32,
     table_end: U32,
     unclean_at: U64,
+    slice_index: u8,
+    slice_count: u8,
 }
 const _: () = assert!(size_of::<Raw>() <= BLOCK);
 
@@ -233,6 +250,23 @@ impl Superblock {
         if size < formatted { Err(Failure::Shrunk { formatted, current: size }) } else { Ok(()) }
     }
 
+    /// Returns the number of slices on the device, which is 1 for an ordinary drive.
+    pub fn slice_count(&self) -> u8 {
+        self.slice.map_or(1, |slice| slice.count)
+    }
+
+    /// Returns the bytes that all slices of the device occupy.
+    pub fn device_bytes(&self) -> u64 {
+        self.layout.pages.saturating_mul(BLOCK as u64 * u64::from(self.slice_count()))
+    }
+
+    /// Returns whether this is slice `index` of the drive to which the slice `sibling` belongs.
+    pub fn is_slice_of(&self, sibling: &Superblock, index: u8) -> bool {
+        self.slice == Some(Slice { index, count: sibling.slice_count() })
+            && self.drive == sibling.drive.whole(|_| true).slice(index)
+            && (self.cluster, self.node, self.layout) == (sibling.cluster, sibling.node, sibling.layout)
+    }
+
     /// Appends a mount to the history. A full history drops its oldest entry, but never the mount that metad
     /// confirmed last.
     pub fn add_mount(&mut self, mount: MountId) {
@@ -255,6 +289,9 @@ impl Raw {
             magic: MAGIC,
             version: VERSION.into(),
             compatible: superblock.compatible.into(),
+            incompatible: superblock.slice.map_or(0, |_| INCOMPATIBLE_SLICED).into(),
+            slice_index: superblock.slice.map_or(0, |slice| slice.index),
+            slice_count: superblock.slice.map_or(0, |slice| slice.count),
             sequence: superblock.sequence.into(),
             cluster: superblock.cluster.0.into(),
             node: superblock.node.0.into(),
@@ -303,7 +340,13 @@ impl Raw {
         let mounts = self.mounts.get(..self.mounts_len.get() as usize)?;
         let dropped = self.dropped.get() as usize;
         let list = bytes[BLOCK..].get(..dropped.checked_mul(DROPPED_BYTES)?)?;
+        let slice = Slice { index: self.slice_index, count: self.slice_count };
+        let slice = (self.incompatible.get() & INCOMPATIBLE_SLICED != 0).then_some(slice);
+        if slice.is_some_and(|Slice { index, count }| index >= count || !(2..=SLICES_MAX).contains(&count)) {
+            return None;
+        }
         Some(Superblock {
+            slice,
             compatible: self.compatible.get(),
             sequence: self.sequence.get(),
             cluster: ClusterId(self.cluster.get()),

@@ -28,7 +28,7 @@ pub const CLUSTER: u128 = 0xabc;
 /// Returns the options for formatting a 256 MiB file for node 5 of the test cluster.
 pub fn format_options() -> FormatOptions {
     let (cluster, node, size) = (ClusterId(CLUSTER), NodeId(5), Some(256 << 20));
-    FormatOptions { tool: Tool::Blockctl, cluster, node, size, preallocate: false, force: false }
+    FormatOptions { tool: Tool::Blockctl, cluster, node, size, preallocate: false, force: false, slices: 1 }
 }
 
 /// A fake node with one in-memory volume. It echoes data on incoming links, and completes requests in reverse
@@ -175,6 +175,9 @@ impl StateMachine for FakeNode {
                     corruption: node::CorruptionCounters::default(),
                 });
             }
+            Event::StopDrive { handle, failure } => {
+                self.effects.push_back(Effect::DriveFailed { handle, failure })
+            }
             Event::CloseExport { export } => {
                 self.open.retain(|x| *x != export);
                 self.event_tx.send("close").unwrap();
@@ -193,7 +196,7 @@ impl StateMachine for FakeNode {
             Event::Watch(WatchUpdate::Nodes(nodes)) => {
                 for n in nodes {
                     let link = LinkId(u64::from(n.node.0));
-                    self.effects.push_back(Effect::Dial { link, to: n.node, address: n.address });
+                    self.effects.push_back(Effect::Dial { link, to: n.node, shard: 0, address: n.address });
                 }
             }
             Event::Watch(WatchUpdate::Fenced { .. }) => {
@@ -201,7 +204,7 @@ impl StateMachine for FakeNode {
             }
             Event::Dialled { link } => {
                 for i in 0..8_u8 {
-                    self.effects.push_back(Effect::Send { link, bytes: vec![i; 1 << 20] });
+                    self.effects.push_back(Effect::Send { link, bytes: vec![i; 1 << 20].into() });
                 }
             }
             Event::Accepted { .. } => self.event_tx.send("accepted").unwrap(),
@@ -212,7 +215,7 @@ impl StateMachine for FakeNode {
     }
     fn received(&mut self, _: Time, link: LinkId, bytes: &[u8]) {
         if link.0 >> 63 == 1 {
-            self.effects.push_back(Effect::Send { link, bytes: bytes.to_vec() });
+            self.effects.push_back(Effect::Send { link, bytes: bytes.to_vec().into() });
         } else {
             self.echoed.send(bytes.len()).unwrap();
         }

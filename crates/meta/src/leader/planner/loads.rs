@@ -8,6 +8,8 @@
 //!   opposite move is possible only after guests have changed the levels by twice the margin.
 //! - A *move for count* evens out the number of replicas per byte of capacity, which spreads the I/O and the
 //!   future growth of thin volumes. It never makes the target so full that a move for space would undo it.
+//!
+//! A replica moves between the slices of one drive only for space, and only off a slice that is filling up.
 
 use crate::leader::planner::placement::Candidate;
 use crate::leader::planner::relocate::placer_in;
@@ -42,6 +44,8 @@ pub(super) struct ReplicaMove {
 #[derive(Clone, Copy)]
 struct Load<'a> {
     drive: DriveId,
+    /// The drive of which this is a slice, or else `drive`.
+    whole: DriveId,
     node: NodeId,
     capacity: u64,
     used: u64,
@@ -93,6 +97,7 @@ impl<'a> Loads<'a> {
                 service.liveness.drive(row.node, *id).filter(|status| in_service && status.serving)?;
             let load = Load {
                 drive: *id,
+                whole: state.whole_drive(*id),
                 node: row.node,
                 capacity: status.capacity,
                 used: status.used,
@@ -139,7 +144,11 @@ impl<'a> Loads<'a> {
                 continue;
             };
             if let Some(config) = self.state.configuration(branch, chunk) {
-                let rank = |target: &Load| fill.checked_sub(target.fill_with(bytes) + margin);
+                let whole = self.drives[&drive].whole;
+                let rank = |target: &Load| {
+                    let is_useful = target.whole != whole || fill >= START_FILL;
+                    fill.checked_sub(target.fill_with(bytes) + margin).filter(|_| is_useful)
+                };
                 self.try_move((branch, chunk), &config, drive, bytes, rank);
             }
         }
@@ -163,6 +172,7 @@ impl<'a> Loads<'a> {
                     let share = target.share_with(1);
                     (share / 5 > source.share_with(0) / 4 && target.fill_with(bytes) < fill_max)
                         .then_some(share)
+                        .filter(|_| target.whole != source.whole)
                 };
                 self.try_move((branch, chunk), &config, source.drive, bytes, rank);
             }

@@ -250,7 +250,7 @@ impl MetaState {
             return Err(AdminRefusal::HoldsSessions { name, sessions });
         }
         self.end_move(at, JobKind::DrainNode { node: id }, JobState::Done);
-        for drive in drives {
+        for drive in Vec::from_iter(drives.into_iter().filter(|drive| self.is_whole_drive(*drive))) {
             self.remove_drive(at, drive);
         }
         for branch in self.index.assigned.get(&id).cloned().unwrap_or_default() {
@@ -358,7 +358,14 @@ impl MetaState {
         self.drives.insert(id, drive);
         self.mark_dirty(Key::Drive(id));
         self.record_change(Change::Nodes);
-        self.log_event(at, EventKind::DriveAdded { drive: id, node: self.node_name(node) });
+        let whole = self.whole_drive(id);
+        if whole == id {
+            self.log_event(at, EventKind::DriveAdded { drive: id, node: self.node_name(node) });
+        } else {
+            // The slices are registered one by one, so a drain may have begun in between.
+            let retired = self.drives[&whole].retired;
+            self.drives.entry(id).and_modify(|slice| slice.retired = retired);
+        }
         self.start_balance(at);
         Ok(AdminResponse::Done)
     }
@@ -395,8 +402,7 @@ impl MetaState {
         path.clone_into(&mut drive.path);
         if let Some(since) = drive.down.take() {
             drive.changes += 1;
-            let down_ms = at.saturating_sub(since);
-            self.log_event(at, EventKind::DriveUp { drive: *id, node: self.node_name(*node), down_ms });
+            self.log_drive_up(at, *id, since);
         }
         self.mark_dirty(Key::Drive(*id));
         self.record_change(Change::Nodes);
@@ -485,8 +491,19 @@ impl MetaState {
         let node = drive.node;
         self.mark_dirty(Key::Drive(id));
         self.record_change(Change::Nodes);
-        self.log_event(at, EventKind::DriveDown { drive: id, node: self.node_name(node) });
+        if !self.has_faulty_sibling(id) {
+            let drive = self.whole_drive(id);
+            self.log_event(at, EventKind::DriveDown { drive, node: self.node_name(node) });
+        }
         true
+    }
+
+    /// Logs the return of a drive that was down `since` then, unless more of its slices are still down.
+    fn log_drive_up(&mut self, at: u64, id: DriveId, since: u64) {
+        if !self.has_faulty_sibling(id) {
+            let (drive, node) = (self.whole_drive(id), self.node_name(self.drives[&id].node));
+            self.log_event(at, EventKind::DriveUp { drive, node, down_ms: at.saturating_sub(since) });
+        }
     }
 
     fn apply_drive_up(&mut self, at: u64, id: DriveId, seen: u64) -> bool {
@@ -496,13 +513,9 @@ impl MetaState {
         }
         let Some(since) = drive.down.take() else { return false };
         drive.changes += 1;
-        let node = drive.node;
         self.mark_dirty(Key::Drive(id));
         self.record_change(Change::Nodes);
-        self.log_event(
-            at,
-            EventKind::DriveUp { drive: id, node: self.node_name(node), down_ms: at.saturating_sub(since) },
-        );
+        self.log_drive_up(at, id, since);
         true
     }
 
@@ -520,10 +533,12 @@ impl MetaState {
     }
 
     pub(crate) fn apply_drive_retire(&mut self, at: u64, id: DriveId, retire: bool) -> Decision {
-        let drive = self.drives.get_mut(&id).ok_or_else(|| no_drive(id))?;
-        if drive.retired != retire {
-            drive.retired = retire;
-            self.mark_dirty(Key::Drive(id));
+        let (id, slices) = (self.whole_drive(id), self.known_slices(id)?);
+        if slices.iter().any(|slice| self.drives[slice].retired != retire) {
+            for slice in slices {
+                self.drives.entry(slice).and_modify(|row| row.retired = retire);
+                self.mark_dirty(Key::Drive(slice));
+            }
             self.record_change(Change::Nodes);
             self.log_event(at, EventKind::DriveRetired { drive: id, retire });
         }
@@ -536,29 +551,38 @@ impl MetaState {
     }
 
     fn apply_drive_remove(&mut self, at: u64, id: DriveId) -> Decision {
-        let drive = self.drives.get(&id).ok_or_else(|| no_drive(id))?;
+        let (id, slices) = (self.whole_drive(id), self.known_slices(id)?);
         let name = id.to_string();
-        let replicas = self.replicas_on(id);
+        let replicas = slices.iter().map(|slice| self.replicas_on(*slice)).sum();
         if replicas > 0 {
             return Err(AdminRefusal::HoldsReplicas { noun: ObjectKind::Drive, name, replicas });
         }
-        if !drive.retired && !drive.rolled_back {
+        let rows = || slices.iter().map(|slice| &self.drives[slice]);
+        if !rows().all(|row| row.retired) && !rows().any(|row| row.rolled_back) {
             return Err(AdminRefusal::NotDrained { noun: ObjectKind::Drive, name });
         }
         self.remove_drive(at, id);
         Ok(AdminResponse::Done)
     }
 
+    /// Returns the slices of the drive to which `id` belongs, and refuses an unknown drive.
+    fn known_slices(&self, id: DriveId) -> Result<Vec<DriveId>, AdminRefusal> {
+        self.drives.contains_key(&id).then(|| self.slices_of(id).collect()).ok_or_else(|| no_drive(id))
+    }
+
+    /// Removes a whole drive with all its slices.
     fn remove_drive(&mut self, at: u64, id: DriveId) {
-        self.end_move(at, JobKind::DrainDrive { drive: id }, JobState::Done);
-        self.forget_garbage(id);
-        self.drop_drive_lists(id);
-        self.forget_inventory(id);
-        self.forget_drive_pool(id);
-        self.drives.remove(&id);
-        self.mark_dirty(Key::Drive(id));
-        self.removed.insert(id, at);
-        self.mark_dirty(Key::Removed(id));
+        for slice in Vec::from_iter(self.slices_of(id)) {
+            self.end_move(at, JobKind::DrainDrive { drive: slice }, JobState::Done);
+            self.forget_garbage(slice);
+            self.drop_drive_lists(slice);
+            self.forget_inventory(slice);
+            self.forget_drive_pool(slice);
+            self.drives.remove(&slice);
+            self.mark_dirty(Key::Drive(slice));
+            self.removed.insert(slice, at);
+            self.mark_dirty(Key::Removed(slice));
+        }
         self.record_change(Change::Nodes);
         self.log_event(at, EventKind::DriveRemoved { drive: id });
         self.retry_unfreeze(at);

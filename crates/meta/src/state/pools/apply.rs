@@ -30,7 +30,9 @@ impl MetaState {
             PoolOp::Register(registration) => self.apply_drive_register(at, registration),
             PoolOp::SetMedia { drive, media } => {
                 self.check_drive_exists(*drive)?;
-                self.update_drive_row(*drive, |row| row.chosen = *media);
+                for slice in Vec::from_iter(self.slices_of(*drive)) {
+                    self.update_drive_row(slice, |row| row.chosen = *media);
+                }
                 self.log_event(at, EventKind::Pools(PoolEvent::MediaSet { drive: *drive, media: *media }));
                 Ok(AdminResponse::Done)
             }
@@ -130,10 +132,8 @@ impl MetaState {
         }
         self.record_change(Change::Nodes);
         if !changed.is_empty() {
-            self.log_event(
-                at,
-                EventKind::Pools(PoolEvent::Assigned { pool: pool.into(), drives: changed.clone() }),
-            );
+            let drives = changed.iter().copied().filter(|drive| self.is_whole_drive(*drive)).collect();
+            self.log_event(at, EventKind::Pools(PoolEvent::Assigned { pool: pool.into(), drives }));
         }
         if keep_data {
             displaced.into_iter().for_each(|volume| self.follow_replicas(at, volume, None));
@@ -186,7 +186,11 @@ impl MetaState {
         let volumes = self.pools.volumes.iter().filter(|(_, row)| names_it(row));
         let users: Vec<String> = volumes
             .map(|(volume, _)| format!("volume {}", self.volume_label(*volume)))
-            .chain(self.drives_in(pool).map(|drive| format!("drive {drive}")))
+            .chain(
+                self.drives_in(pool)
+                    .filter(|d| self.is_whole_drive(*d))
+                    .map(|drive| format!("drive {drive}")),
+            )
             .chain(self.pool_users(pool))
             .collect();
         if !users.is_empty() {
@@ -209,7 +213,7 @@ impl MetaState {
             row.pool = pool.cloned().or(row.pool.take());
             row.detected = media.or(row.detected);
         });
-        if let Some(pool) = pool {
+        if let Some(pool) = pool.filter(|_| self.is_whole_drive(*drive)) {
             self.log_event(
                 at,
                 EventKind::Pools(PoolEvent::Assigned { pool: pool.clone(), drives: vec![*drive] }),

@@ -38,7 +38,7 @@ pub struct FakeSession {
     pub state: SessionState,
 }
 
-/// A node with one drive, or two after [`Fleet::add_second_drive`].
+/// A node with one drive, or more after [`Fleet::add_further_drive`].
 #[derive(Default)]
 pub struct FakeNode {
     pub up: bool,
@@ -55,13 +55,16 @@ pub struct FakeNode {
     pub in_doubt: Vec<BranchId>,
     /// The branches that the node reports as uncompared.
     pub uncompared: Vec<BranchId>,
-    pub second_drive: Option<DriveId>,
+    pub further_drives: Vec<DriveId>,
     /// While set, heartbeats omit the node's drives, as if they could not be mounted.
     pub drives_missing: bool,
     /// The usage as of the previous heartbeat. Heartbeats report this, so they are always slightly out of date.
     usage: BTreeMap<DriveId, (u64, Vec<ReplicaSize>)>,
     pub stalls: Vec<Stall>,
     pub state_dir: Option<FileSystemSpace>,
+    /// The cost of resyncs to guests that the node reports, and the share in the last schedule that it received.
+    pub rebuild_cost: Option<u16>,
+    pub rebuild_share: Option<u8>,
     pub sessions: BTreeMap<BranchId, FakeSession>,
     /// Branches for which the node is assigned to run a maintenance session.
     pub assigned: BTreeSet<BranchId>,
@@ -207,7 +210,12 @@ impl Fleet {
 
     /// Gives node `n` a second drive. It is not mounted again if the node restarts.
     pub fn add_second_drive(&mut self, n: u32) {
-        let (node, drive, capacity) = (NodeId(n), DriveId(2000 + u64::from(n)), 1 << 40);
+        self.add_further_drive(n, DriveId(2000 + u64::from(n)));
+    }
+
+    /// Like [`Fleet::add_second_drive`], with any id.
+    pub fn add_further_drive(&mut self, n: u32, drive: DriveId) {
+        let (node, capacity) = (NodeId(n), 1 << 40);
         self.admin(AdminRequest::DriveAdd { node, drive, capacity, path: "q".into() })
             .expect("a drive is added");
         let (mounts, path) = (vec![MountId(1)], "q".into());
@@ -216,7 +224,7 @@ impl Fleet {
             Purpose::Other,
             MetaRequest::DriveMounted { node, drive, mounts, capacity, replicas: vec![], path },
         );
-        self.node_mut(n).second_drive = Some(drive);
+        self.node_mut(n).further_drives.push(drive);
     }
 
     /// Returns the leader's wall clock.
@@ -369,6 +377,7 @@ impl Fleet {
         }
         let node = self.nodes.get_mut(&id).expect("pushed to a known node");
         match &update {
+            WatchUpdate::RebuildSchedule(schedule) => node.rebuild_share = Some(schedule.share_percent),
             WatchUpdate::Limits(update) => node.limits.push(update.clone()),
             WatchUpdate::Assigned(branches) => node.assigned = branches.iter().copied().collect(),
             WatchUpdate::Fenced { branch, epoch } => {
@@ -384,6 +393,7 @@ impl Fleet {
         let node = NodeId(n);
         let request = MetaRequest::Attach {
             keys: None,
+            shard: None,
             request: RequestId(self.request),
             volume: VolumeRef::Branch(branch),
             node,
@@ -479,7 +489,7 @@ impl Fleet {
     fn is_served(&self, d: DriveId) -> bool {
         self.nodes
             .iter()
-            .any(|(n, peer)| (drive(n.0) == d || peer.second_drive == Some(d)) && peer.up && !peer.failed)
+            .any(|(n, peer)| (drive(n.0) == d || peer.further_drives.contains(&d)) && peer.up && !peer.failed)
     }
 
     /// Reports a placement as created, listing the drives that are unavailable as failed.
@@ -725,10 +735,10 @@ impl Fleet {
             scrub_percent: 0,
             largest: Vec::new(),
         };
-        let second = node.second_drive.map(|drive| DriveStatus { drive, ..first.clone() });
+        let further = node.further_drives.iter().map(|&drive| DriveStatus { drive, ..first.clone() });
         let mut drives: Vec<DriveStatus> =
-            [first].into_iter().chain(second).filter(|_| !node.drives_missing).collect();
-        let (stalls, state_dir) = (node.stalls.clone(), node.state_dir);
+            [first.clone()].into_iter().chain(further).filter(|_| !node.drives_missing).collect();
+        let (stalls, state_dir, rebuild_cost) = (node.stalls.clone(), node.state_dir, node.rebuild_cost);
         let process = ProcessNumber(node.process);
         for status in drives.iter_mut() {
             if let Some(usage) = self.usage_of(status.drive) {
@@ -738,8 +748,16 @@ impl Fleet {
         }
         let wall_ms = self.wall_ms().saturating_sub(self.behind_ms);
         self.event(ServiceEvent::Clock { node: id, wall_ms });
-        let heartbeat =
-            MetaRequest::Heartbeat { node: id, process, drives, reachable, sessions, stalls, state_dir };
+        let heartbeat = MetaRequest::Heartbeat {
+            node: id,
+            process,
+            drives,
+            reachable,
+            sessions,
+            stalls,
+            state_dir,
+            rebuild_cost,
+        };
         self.send(id, Purpose::Other, heartbeat);
     }
 

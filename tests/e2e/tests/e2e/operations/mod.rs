@@ -1,6 +1,7 @@
 //! Administration of the cluster itself: nodes, drives, status and errors.
 
 mod addresses;
+mod bench;
 pub mod certificates;
 mod command_line;
 mod declarative;
@@ -15,4 +16,6 @@ mod pools;
 mod preflight;
 mod released;
 mod restart;
+mod shards;
+mod slices;
 mod upgrade;

@@ -36,7 +36,9 @@ impl MetaState {
             JobKind::DrainNode { node } => {
                 self.drives.iter().filter(|(_, d)| d.node == node).map(|(d, _)| *d).collect()
             }
-            JobKind::DrainDrive { drive } => vec![drive],
+            JobKind::DrainDrive { drive } => {
+                self.slices_of(drive).filter(|slice| *slice == drive || self.drives[slice].retired).collect()
+            }
             _ => Vec::new(),
         }
     }
