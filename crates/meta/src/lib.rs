@@ -55,5 +55,5 @@ pub use recovery::Recovery;
 pub use refusal::AdminRefusal;
 pub use rows::{KeyChange, Row, Table};
 pub use service::{Caller, Proposal, Service, ServiceEffect, ServiceEvent, Token};
-pub use settings::{Setting, Settings};
+pub use settings::{RebuildPace, Setting, Settings};
 pub use state::MetaState;

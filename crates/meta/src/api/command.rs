@@ -465,6 +465,7 @@ impl Op {
         match self {
             #[cfg(any(test, feature = "next-version"))]
             Op::NextVersion => FeatureLevel::NEXT_VERSION,
+            Op::SettingSet { setting: Setting::RebuildPace(_) } => FeatureLevel::SHARDS,
             Op::Provision { .. } | Op::Pools(_) => FeatureLevel::PROVISIONING,
             Op::Catalog(_) | Op::Keys(_) | Op::Records(_) => FeatureLevel::PROVISIONING,
             Op::Inventory { branches, .. } if branches.iter().any(|branch| branch.label.key.is_some()) => {

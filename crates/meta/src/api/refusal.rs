@@ -62,7 +62,7 @@ pub enum AdminRefusal {
     UnknownSetting { key: String, known: Vec<String> },
     /// The value is malformed, or outside `low..=high`.
     BadSetting { key: String, value: String, low: String, high: String },
-    /// The value of a switch is neither `on` nor `off`.
+    /// The value is none of the words that the setting accepts, such as `on` and `off`.
     BadSwitch { key: String, value: String },
     /// The change would put `warn_percent` above `full_percent`.
     WarnAboveFull { warn: u64, full: u64 },

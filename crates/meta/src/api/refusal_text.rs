@@ -5,6 +5,7 @@
 
 use crate::api::counted;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
+use crate::state::settings::choices;
 use proto::text::{format_date, format_size};
 
 impl AdminRefusal {
@@ -192,7 +193,7 @@ impl AdminRefusal {
             AdminRefusal::BadSetting { low, high, .. } => {
                 format!("the value must be between {low} and {high}")
             }
-            AdminRefusal::BadSwitch { .. } => "the value must be on or off".into(),
+            AdminRefusal::BadSwitch { key, .. } => format!("the value must be {}", choices(key).0),
             AdminRefusal::WarnAboveFull { .. } => "writes would fail before the cluster warns".into(),
             AdminRefusal::ProtectionInPast { now_ms, .. } => {
                 format!("the cluster's clock shows {}", format_date(*now_ms))
@@ -374,7 +375,7 @@ impl AdminRefusal {
                 // Remove spaces, so that the value is a single shell word.
                 format!("blockctl cluster config set {key}={}", low.replace(' ', ""))
             }
-            AdminRefusal::BadSwitch { key, .. } => format!("blockctl cluster config set {key}=on"),
+            AdminRefusal::BadSwitch { key, .. } => format!("blockctl cluster config set {key}={}", choices(key).1),
             AdminRefusal::WarnAboveFull { full, .. } => {
                 format!("raise full_percent first, or: blockctl cluster config set warn_percent={full}")
             }

@@ -11,6 +11,7 @@
 //! | `clocks` | the uptime, and checking the wall clock |
 //! | `watch`, `limits` | pushing changes to nodes |
 //! | `planner` | placement, healing, draining and balancing |
+//! | `pacing` | the share of the time that resyncs get |
 //! | `snapshot`, `clone`, `space` | requests that take several steps |
 //! | `pools` | checking that a move fits |
 //! | `verify` | comparisons of replicas |
@@ -30,6 +31,7 @@ mod corruption;
 mod dry_run;
 mod limits;
 mod liveness;
+mod pacing;
 pub(crate) mod planner;
 mod policy;
 mod pools;

@@ -35,6 +35,8 @@ pub struct Settings {
     pub overcommit_percent: u64,
     /// Whether the feature level stays where it is, so that the daemons can still be downgraded.
     pub hold_level: bool,
+    /// How much resyncs may slow down guests. `None` until it is first set. See [`Settings::rebuild_pace()`].
+    pub rebuild_pace: Option<RebuildPace>,
 }
 impl Default for Settings {
     fn default() -> Settings {
@@ -50,6 +52,33 @@ impl Default for Settings {
             auto_voters: true,
             overcommit_percent: 400,
             hold_level: false,
+            rebuild_pace: None,
+        }
+    }
+}
+
+/// How much of their speed guests give up for resyncs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum RebuildPace {
+    /// Guests keep about 90 % of their speed.
+    Gentle,
+    /// Guests keep about 70 % of their speed.
+    #[default]
+    Balanced,
+    /// Guests keep about 40 % of their speed.
+    Urgent,
+}
+
+impl RebuildPace {
+    /// All paces, from the slowest to the fastest.
+    pub const ALL: [RebuildPace; 3] = [RebuildPace::Gentle, RebuildPace::Balanced, RebuildPace::Urgent];
+
+    /// Returns the word under which administrators know the pace.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            RebuildPace::Gentle => "gentle",
+            RebuildPace::Balanced => "balanced",
+            RebuildPace::Urgent => "urgent",
         }
     }
 }
@@ -79,13 +108,16 @@ pub enum Setting {
     OvercommitPercent(u64),
     /// See [`Settings::hold_level`].
     HoldLevel(bool),
+    /// See [`Settings::rebuild_pace()`].
+    RebuildPace(RebuildPace),
 }
 
 const MS_PER_DAY: u64 = 86_400_000;
-/// The keys of the settings that are switches.
+/// The keys of the settings whose values are words.
 const AUTO_BALANCE: &str = "auto_balance";
 const HOLD_LEVEL: &str = "hold_level";
 const AUTO_VOTERS: &str = "auto_voters";
+const REBUILD_PACE: &str = "rebuild_pace";
 /// For each numeric setting: its key, minimum, maximum, and whether it is a duration (in ms) or a percentage.
 const LIMITS: &[(&str, u64, u64, bool)] = &[
     ("down_out", 5_000, 30 * MS_PER_DAY, true),
@@ -109,19 +141,24 @@ impl Setting {
     /// Refuses an unknown key, or a value that is malformed or out of range. The refusal lists what is
     /// allowed.
     pub fn parse(key: &str, value: &str) -> Result<Setting, AdminRefusal> {
+        let bad_word = || AdminRefusal::BadSwitch { key: key.to_owned(), value: value.to_owned() };
+        if key == REBUILD_PACE {
+            let pace = RebuildPace::ALL.into_iter().find(|pace| pace.as_str() == value);
+            return pace.map(Setting::RebuildPace).ok_or_else(bad_word);
+        }
         if [AUTO_BALANCE, AUTO_VOTERS, HOLD_LEVEL].contains(&key) {
             return match value {
                 "on" | "off" if key == AUTO_VOTERS => Ok(Setting::AutoVoters(value == "on")),
                 "on" | "off" if key == HOLD_LEVEL => Ok(Setting::HoldLevel(value == "on")),
                 "on" | "off" => Ok(Setting::AutoBalance(value == "on")),
-                _ => Err(AdminRefusal::BadSwitch { key: key.to_owned(), value: value.to_owned() }),
+                _ => Err(bad_word()),
             };
         }
         let Some(&(name, low, high, duration)) = LIMITS.iter().find(|t| t.0 == key) else {
             let known = LIMITS
                 .iter()
                 .map(|t| t.0)
-                .chain([AUTO_BALANCE, AUTO_VOTERS, HOLD_LEVEL])
+                .chain([AUTO_BALANCE, AUTO_VOTERS, HOLD_LEVEL, REBUILD_PACE])
                 .map(str::to_owned)
                 .collect();
             return Err(AdminRefusal::UnknownSetting { key: key.to_owned(), known });
@@ -161,6 +198,7 @@ impl Setting {
             Setting::HoldLevel(_) => HOLD_LEVEL,
             Setting::AutoVoters(_) => AUTO_VOTERS,
             Setting::OvercommitPercent(_) => "overcommit_percent",
+            Setting::RebuildPace(_) => REBUILD_PACE,
         }
     }
     /// Formats the value so that [`Setting::parse`] accepts it.
@@ -176,6 +214,7 @@ impl Setting {
             Setting::AutoBalance(on) | Setting::AutoVoters(on) | Setting::HoldLevel(on) => {
                 if on { "on" } else { "off" }.to_owned()
             }
+            Setting::RebuildPace(pace) => pace.as_str().to_owned(),
         }
     }
 }
@@ -203,6 +242,7 @@ impl Settings {
             Setting::HoldLevel(on) => self.hold_level = on,
             Setting::AutoVoters(on) => self.auto_voters = on,
             Setting::OvercommitPercent(n) => self.overcommit_percent = n,
+            Setting::RebuildPace(pace) => self.rebuild_pace = Some(pace),
         }
         Ok(())
     }
@@ -220,7 +260,12 @@ impl Settings {
             Setting::AutoVoters(self.auto_voters),
             Setting::OvercommitPercent(self.overcommit_percent),
             Setting::HoldLevel(self.hold_level),
+            Setting::RebuildPace(self.rebuild_pace()),
         ]
+    }
+    /// Returns how much resyncs may slow down guests.
+    pub fn rebuild_pace(&self) -> RebuildPace {
+        self.rebuild_pace.unwrap_or_default()
     }
     /// Returns the usage level of a drive that is `percent` full. A drive keeps its `previous` level down to
     /// one percent below the threshold, so that the level does not oscillate.
@@ -242,6 +287,11 @@ impl Settings {
     pub fn node_dead(&self) -> Span {
         Span::millis(self.node_dead_ms)
     }
+}
+
+/// Returns the words that a setting accepts, as a phrase, and one of them as an example.
+pub(crate) fn choices(key: &str) -> (&'static str, &'static str) {
+    if key == REBUILD_PACE { ("gentle, balanced or urgent", "balanced") } else { ("on or off", "on") }
 }
 
 /// Parses a duration into milliseconds. Returns `None` if it is malformed or overflows.
@@ -269,6 +319,15 @@ mod tests {
         assert_eq!(Setting::parse("scrub", "7d"), Ok(Setting::Scrub(7 * MS_PER_DAY)));
         assert_eq!((format_ms(0), format_ms(600_000)), ("0s".into(), "10m".into()));
         assert_eq!(format_ms(2_500), "2s 500ms");
+    }
+
+    #[test]
+    fn the_rebuild_pace_is_one_of_three_words() {
+        for setting in RebuildPace::ALL.map(Setting::RebuildPace) {
+            assert_eq!(Setting::parse(setting.key(), &setting.format_value()), Ok(setting));
+        }
+        let remedy = Setting::parse("rebuild_pace", "on").unwrap_err().remedy();
+        assert_eq!(remedy, "blockctl cluster config set rebuild_pace=balanced");
     }
 
     #[test]

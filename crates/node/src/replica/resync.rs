@@ -19,10 +19,13 @@
 //! - An attempt is dropped silently when the session's connection closes.
 //! - An attempt fails when the source restarts or the connection to it is lost.
 
-mod throttle;
+mod latency;
+mod pacer;
 
 use crate::bugs::SeededBugs;
 use crate::token;
+use pacer::Pacer;
+use proto::control::rebuild::RebuildSchedule;
 use proto::limits::{BLOCKS_PER_EXTENT, EXTENT};
 use proto::message::{
     BlockState, ManifestEntry, Reply, ReplyFrame, Request, RequestFrame, ResyncAttempt, Run, Scope, View,
@@ -32,9 +35,11 @@ use proto::{
     BlockRange, BranchId, ChunkIndex, DriveId, Generation, NodeId, Payload, Refusal, Span, Time, Version,
 };
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound::{Excluded, Unbounded};
 use store::Source;
-use throttle::{Throttle, WINDOW};
 
+/// The maximum number of extents in flight, across all attempts.
+const WINDOW: usize = 32;
 /// The minimum interval between progress reports of one attempt.
 const PROGRESS_INTERVAL: Span = Span::millis(200);
 
@@ -136,6 +141,10 @@ impl Resync {
         let Stage::Fetching { queued, in_flight } = &self.stage else { return None };
         Some(queued.len() + in_flight)
     }
+    /// Returns whether an extent is waiting to be read.
+    fn has_queued(&self) -> bool {
+        matches!(&self.stage, Stage::Fetching { queued, .. } if !queued.is_empty())
+    }
 }
 
 /// All resync attempts whose target replica is on this node.
@@ -147,7 +156,9 @@ pub(crate) struct Resyncs {
     last_token: u64,
     /// Extents being fetched or applied, across all attempts.
     in_flight: usize,
-    throttle: Throttle,
+    /// The attempt for which a read was last started.
+    last_read: Option<AttemptKey>,
+    pacer: Pacer,
     out: VecDeque<Output>,
     bugs: SeededBugs,
     /// The step and remaining extents of aborted attempts. Used only by the seeded bug `keep_attempt`.
@@ -162,14 +173,30 @@ impl Resyncs {
     pub fn poll(&mut self) -> Option<Output> {
         self.out.pop_front()
     }
-    /// Records guest I/O on this node, which throttles resyncs.
-    pub fn on_guest_io(&mut self, now: Time) {
-        self.throttle.on_guest_io(now);
+    /// Adopts metad's schedule, also for the attempts that are running.
+    pub fn set_schedule(&mut self, now: Time, schedule: RebuildSchedule) {
+        self.pacer.set_schedule(now, schedule);
     }
-    /// Returns whether this node has served guest I/O recently. If so, nodes that fetch from it are asked to
-    /// slow down.
+    /// Records that a guest of this node has submitted a request.
+    pub fn on_guest_request(&mut self, now: Time) {
+        self.pacer.on_guest_request(now);
+    }
+    /// Records that a request of a guest of this node has completed.
+    pub fn on_guest_completion(&mut self, now: Time) {
+        self.pacer.on_guest_completion(now);
+    }
+    /// Returns the percentage of their speed that this node's guests would lose if resyncs never paused.
+    pub fn cost_to_guests(&self, now: Time) -> Option<u16> {
+        self.pacer.cost(now)
+    }
+    /// Records that a replica on this node has received a read or write of any node's guest.
+    pub fn on_guest_io(&mut self, now: Time) {
+        self.pacer.on_replica_io(now);
+    }
+    /// Returns whether nodes that fetch from this one must be sent `Busy`: its replicas serve guests, and metad has
+    /// sent no schedule.
     pub fn serves_guests(&self, now: Time) -> bool {
-        self.throttle.serves_guests(now)
+        self.pacer.must_report_busy(now)
     }
     /// Returns the branch and parameters of each attempt, and the extents left in its current view.
     pub fn attempts(&self) -> impl Iterator<Item = (BranchId, &ResyncAttempt, usize)> + '_ {
@@ -317,10 +344,10 @@ impl Resyncs {
         })
     }
     /// Handles a reply from the source or the local store. `Busy` precedes the real reply and only affects
-    /// throttling.
+    /// pacing.
     pub fn on_reply(&mut self, now: Time, token: u64, reply: Reply) {
         if matches!(reply, Reply::Busy) {
-            return self.throttle.on_source_busy(now);
+            return self.pacer.on_source_busy(now);
         }
         let Some((key, purpose)) = self.tokens.remove(&token) else { return };
         match (purpose, reply) {
@@ -469,53 +496,45 @@ impl Resyncs {
         let progress = Reply::ResyncProgress { number: key.number, bytes_done, bytes_left, bytes_moved };
         self.reply_to_session(key, progress);
     }
-    /// Starts as many reads as the throttle allows, round-robin across attempts, and advances attempts whose
-    /// current view is complete.
+    /// Reads the next extent of the attempt whose turn it is, so that no attempt starves and times out. Returns false
+    /// if no extent is queued.
+    fn start_read(&mut self) -> bool {
+        let later = self.attempts.range((self.last_read.map_or(Unbounded, Excluded), Unbounded));
+        let next = later.chain(&self.attempts).find(|(_, resync)| resync.has_queued());
+        let Some((&key, _)) = next else { return false };
+        let resync = self.attempts.get_mut(&key).expect("the attempt exists");
+        let Stage::Fetching { queued, in_flight } = &mut resync.stage else { return false };
+        let Some(extent) = queued.pop_front() else { return false };
+        *in_flight += 1;
+        self.in_flight += 1;
+        self.last_read = Some(key);
+        let range = BlockRange::new(extent * BLOCKS_PER_EXTENT, BLOCKS_PER_EXTENT);
+        let (view, source_process) = (resync.steps[resync.step].view, Some(resync.attempt.source_process));
+        self.request(
+            key,
+            Purpose::Read(extent),
+            Request::Read { view, range, bypass_cache: false, source_process },
+        );
+        true
+    }
+    /// Starts as many reads as the window and the pacer allow, and advances attempts whose current view is complete.
     pub fn advance(&mut self, now: Time) {
-        let window = self.throttle.window(now, self.in_flight);
-        let mut finished = Vec::new();
-        let mut reads = Vec::new();
-        let mut more = true;
-        while more {
-            more = false;
-            for (key, resync) in &mut self.attempts {
-                let Stage::Fetching { queued, in_flight } = &mut resync.stage else { continue };
-                if self.in_flight < window
-                    && let Some(extent) = queued.pop_front()
-                {
-                    *in_flight += 1;
-                    self.in_flight += 1;
-                    reads.push((*key, extent, resync.steps[resync.step].view, resync.attempt.source_process));
-                    more = true;
-                } else if queued.is_empty() && *in_flight == 0 && !finished.contains(key) {
-                    finished.push(*key);
-                }
+        if self.pacer.may_copy(now) {
+            while self.in_flight < WINDOW && self.start_read() {
+                self.pacer.on_reads_started(now);
             }
         }
-        if !reads.is_empty() {
-            self.throttle.on_reads_started(now, self.in_flight);
-        }
-        for (key, extent, view, process) in reads {
-            let range = BlockRange::new(extent * BLOCKS_PER_EXTENT, BLOCKS_PER_EXTENT);
-            let read = Request::Read { view, range, bypass_cache: false, source_process: Some(process) };
-            self.request(key, Purpose::Read(extent), read);
-        }
+        let finished = self.matching(|_, resync| resync.extents_left() == Some(0));
         for key in finished {
             let next = self.attempts[&key].step + 1;
             self.list_view(key, next);
         }
     }
-    /// Returns whether any attempt exists.
-    pub fn is_active(&self) -> bool {
-        !self.attempts.is_empty()
-    }
-    /// Returns when the throttle next allows a read. Without throttling, completions drive the resync and no
+    /// Returns when the pause ends, if reads are waiting for that. Otherwise completions drive the resync and no
     /// timer is needed.
     pub fn next_wake(&self) -> Time {
-        let has_queued =
-            |resync: &Resync| matches!(&resync.stage, Stage::Fetching { queued, .. } if !queued.is_empty());
-        if self.in_flight < WINDOW && self.attempts.values().any(has_queued) {
-            self.throttle.next_wake(self.in_flight)
+        if self.in_flight < WINDOW && self.attempts.values().any(Resync::has_queued) {
+            self.pacer.resumes_at()
         } else {
             Time::NEVER
         }

@@ -9,6 +9,7 @@
 pub mod access;
 pub mod health;
 pub mod inventory;
+pub mod rebuild;
 pub mod space;
 pub mod verify;
 
@@ -313,6 +314,10 @@ pub enum MetaRequest {
         stalls: Vec<Stall>,
         /// The file system of the node's state directory. The I/O layer fills this in.
         state_dir: Option<FileSystemSpace>,
+        /// The percentage of their speed that the node's guests would lose if resyncs never paused. It is `None`
+        /// without active guests, or without a recent [`WatchUpdate::RebuildSchedule`]. It can exceed 100, because
+        /// the effects of copying outlast it.
+        rebuild_cost: Option<u16>,
     },
     /// Reports that blockd has shut down cleanly and is about to exit. The response is [`MetaResponse::Ok`].
     Stopped {
@@ -344,6 +349,8 @@ pub enum MetaRequest {
         resume_epoch: Option<Epoch>,
         /// The data keys that the attachment holds, if any. A guest that lacks one gets [`MetaRefusal::KeysNeeded`].
         keys: Option<Vec<DataKeyId>>,
+        /// The sending shard, if the node has several. If the branch is not its own, it gets [`MetaRefusal::OtherShard`].
+        shard: Option<crate::ShardId>,
     },
     /// Ends a session. The response is [`MetaResponse::Ok`].
     Detach {
@@ -731,6 +738,11 @@ pub enum MetaRefusal {
         /// Completes the sentence "The volume is ...".
         reason: String,
     },
+    /// The volume must be attached by another shard of the node.
+    OtherShard {
+        /// The volume's branch, which determines that shard.
+        branch: BranchId,
+    },
 }
 
 /// The session on another node to which a remote attachment forwards its reads during a live migration.
@@ -953,4 +965,6 @@ pub enum WatchUpdate {
     Access(access::AccessList),
     /// The limits on the volumes' I/O. It is sent from feature level 2 on.
     Limits(crate::qos::LimitsUpdate),
+    /// When resyncs may copy data. It is sent from feature level 3 on, while any chunk is unhealthy.
+    RebuildSchedule(rebuild::RebuildSchedule),
 }

@@ -24,7 +24,7 @@ use chunk::{Chunk, Proposal, Replica};
 use peers::Peers;
 use proto::control::{ChangeCause, ChunkChange};
 use proto::{ChunkIndex, Configuration, ConnectionNumber, DriveId, Member, MemberState, Span, Time};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Index;
 
 /// The most chunks in one request to metad.
@@ -57,6 +57,8 @@ pub(crate) struct Membership {
     drives: Table<DriveIx, DriveReplicas>,
     /// Chunks with a stale or leaving member.
     degraded: BTreeSet<ChunkIndex>,
+    /// The same chunks, by their number of in-sync copies. No set is empty.
+    degraded_by_copies: BTreeMap<u32, BTreeSet<ChunkIndex>>,
     /// Chunks with a proposal.
     undecided: BTreeSet<ChunkIndex>,
     /// Chunks that may have a deficient in-sync replica.
@@ -89,6 +91,10 @@ impl Membership {
 
     pub fn degraded(&self) -> &BTreeSet<ChunkIndex> {
         &self.degraded
+    }
+
+    pub fn degraded_by_copies(&self) -> &BTreeMap<u32, BTreeSet<ChunkIndex>> {
+        &self.degraded_by_copies
     }
 
     pub fn with_stale_replica(&self) -> impl Iterator<Item = ChunkIndex> {
@@ -153,8 +159,13 @@ impl Membership {
             self.drives[replica.drive].chunks.insert(index);
         }
         self.undecided.remove(&index);
+        self.degraded_by_copies.retain(|_, chunks| {
+            chunks.remove(&index);
+            !chunks.is_empty()
+        });
         if chunk.members().any(|replica| replica.state != MemberState::InSync) {
             self.degraded.insert(index);
+            self.degraded_by_copies.entry(chunk.node_count(chunk.in_sync)).or_default().insert(index);
         } else {
             self.degraded.remove(&index);
         }

@@ -31,10 +31,9 @@ use proto::message::{self, ChunkRecord, Request};
 use proto::{ChunkIndex, ConfigNumber, MemberState, ProcessNumber, Refusal, ReplicaLocation, Span, Time};
 use std::collections::BTreeMap;
 
-/// The most attempts at once, without and with guest requests in progress.
-const MAX_ATTEMPTS_IDLE: usize = 8;
-const MAX_ATTEMPTS_BUSY: usize = 2;
-/// The most degraded chunks examined per round.
+/// The most attempts at once. Their targets pace the copying, so guest requests do not lower this.
+const MAX_ATTEMPTS: usize = 8;
+/// The most degraded chunks with the same number of copies that are examined per round.
 const SCAN_LIMIT: usize = 256;
 /// The delays before the next attempt on a target: after an abort, after a failure, and after running out of
 /// space.
@@ -159,8 +158,8 @@ pub(crate) enum Action {
 pub(crate) struct Resync {
     attempts: BTreeMap<ChunkIndex, Attempt>,
     last_number: u64,
-    /// Where the round-robin scan of the degraded chunks continues.
-    scan_from: ChunkIndex,
+    /// For each number of in-sync copies, where the round-robin scan of the degraded chunks continues.
+    scan_from: BTreeMap<u32, ChunkIndex>,
     /// The number of consecutive attempts per chunk that failed on a bad block.
     bad_block_failures: BTreeMap<ChunkIndex, u8>,
     /// Bytes moved by the attempts that have ended.
@@ -244,23 +243,27 @@ impl Resync {
         })
     }
 
-    /// The degraded chunks to examine in this round, and the limit on attempts that applies to it.
-    pub fn plan_scan(&self, cx: &Context, guests_active: bool) -> (Vec<ChunkIndex>, usize) {
-        let degraded = cx.members.degraded();
-        let chunks = degraded.range(self.scan_from..).chain(degraded.range(..self.scan_from));
-        let limit = if guests_active { MAX_ATTEMPTS_BUSY } else { MAX_ATTEMPTS_IDLE };
-        (chunks.copied().take(SCAN_LIMIT).collect(), limit)
+    /// The degraded chunks to examine in this round with their numbers of in-sync copies, the fewest first.
+    pub fn plan_scan(&self, cx: &Context) -> Vec<(u32, ChunkIndex)> {
+        let mut plan = Vec::new();
+        if self.attempts.len() < MAX_ATTEMPTS {
+            for (&copies, chunks) in cx.members.degraded_by_copies() {
+                let from = self.scan_from.get(&copies).copied().unwrap_or_default();
+                let chunks = chunks.range(from..).chain(chunks.range(..from));
+                plan.extend(chunks.take(SCAN_LIMIT).map(|&chunk| (copies, chunk)));
+            }
+        }
+        plan
     }
 
-    /// Moves the scan to a chunk. Returns false if the scan must stop there, because `limit` attempts are
-    /// running.
-    pub fn scan_to(&mut self, chunk: ChunkIndex, limit: usize) -> bool {
-        self.scan_from = chunk;
-        self.attempts.len() < limit
-    }
-
-    pub fn end_scan(&mut self) {
-        self.scan_from.0 = self.scan_from.0.wrapping_add(1);
+    /// Moves the scan past a chunk of the plan. Returns false if the scan must stop before it, because no further
+    /// attempt may begin.
+    pub fn scan_to(&mut self, copies: u32, chunk: ChunkIndex) -> bool {
+        let has_room = self.attempts.len() < MAX_ATTEMPTS;
+        if has_room {
+            self.scan_from.insert(copies, ChunkIndex(chunk.0.wrapping_add(1)));
+        }
+        has_room
     }
 
     /// Begins an attempt if the chunk needs another copy. If it has enough, returns the change that removes a
@@ -540,12 +543,14 @@ impl Resync {
         self.attempts.clear();
     }
 
-    /// Updates the copy rate, at most once a second.
+    /// Updates the copy rate, at most once a second. Targets copy in bursts, so the rate is a moving average.
     pub fn measure_rate(&mut self, now: Time) {
         let elapsed = now.since(self.measured.0);
         if elapsed >= Span::secs(1) {
             let moved = u128::from(self.bytes_moved().saturating_sub(self.measured.1));
-            self.rate = u64::try_from(moved * 1_000_000_000 / u128::from(elapsed.0)).unwrap_or(u64::MAX);
+            let latest = u64::try_from(moved * 1_000_000_000 / u128::from(elapsed.0)).unwrap_or(u64::MAX);
+            let is_running = self.rate > 0 && latest > 0;
+            self.rate = if is_running { self.rate / 4 * 3 + latest / 4 } else { latest };
             self.measured = (now, self.bytes_moved());
         }
     }

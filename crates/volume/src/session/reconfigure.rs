@@ -230,9 +230,8 @@ impl Session {
     }
 
     fn heal_degraded_chunks(&mut self) {
-        let (chunks, limit) = self.resync.plan_scan(&self.cx, self.requests.has_requests());
-        for chunk in chunks {
-            if !self.resync.scan_to(chunk, limit) {
+        for (copies, chunk) in self.resync.plan_scan(&self.cx) {
+            if !self.resync.scan_to(copies, chunk) {
                 return;
             }
             if let Some(change) =
@@ -241,7 +240,6 @@ impl Session {
                 self.propose(chunk, change);
             }
         }
-        self.resync.end_scan();
     }
 
     pub(super) fn target_ready(&mut self, attempt: AttemptId) {

@@ -150,3 +150,21 @@ fn creation_does_not_wait_for_a_drive_that_is_down() {
     run(&mut world, host, &[1, 2], 10);
     assert_eq!(world.metad.failed_at_creation, [DriveId(30)]);
 }
+
+#[test]
+fn chunks_with_the_fewest_copies_are_resynced_first() {
+    // Every chunk lacks its copy on node 3, and every third one that on node 2 too.
+    let mut metad = Metad::with_chunks(36);
+    for (index, chunk) in metad.chunks.iter_mut().enumerate() {
+        let in_sync = if index % 3 == 2 { 1 } else { 2 };
+        chunk.members.iter_mut().skip(in_sync).for_each(|member| member.state = Stale);
+    }
+    let mut world = serving_world_with(metad, 3);
+    world.run_rounds(1000);
+    assert!(world.metad.chunks.iter().all(|chunk| chunk.in_sync_count() == 3));
+    let started = world.hosts[0].notices.iter().filter_map(|notice| match notice {
+        Notice::ResyncStarted { chunk, .. } => Some(chunk.0),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(started.take(12)), Vec::from_iter((2..36).step_by(3)));
+}

@@ -3,7 +3,7 @@
 use crate::commands::monitoring::df::usable_text;
 use crate::context::Context;
 use crate::error::Result;
-use crate::output::{Output, details, lasting, list, text_if};
+use crate::output::{Output, approximate_duration, details, lasting, list, text_if};
 use crate::watch;
 use api::v1;
 use client::control::{Control, Rpc};
@@ -42,6 +42,20 @@ fn health_name(health: v1::Health) -> &'static str {
     if health == v1::Health::Unspecified { "HEALTH_UNKNOWN" } else { health.as_str_name() }
 }
 
+/// Estimates the seconds until the open sessions have finished their resyncs. Returns `None` if they make no progress.
+fn resync_seconds(status: &v1::ClusterStatus) -> Option<u64> {
+    (status.resync_left > 0 && status.resync_rate > 0)
+        .then(|| status.resync_left.div_ceil(status.resync_rate))
+}
+
+fn resync_text(status: &v1::ClusterStatus) -> String {
+    let (left, rate) = (format_size(status.resync_left), format_size(status.resync_rate));
+    let Some(seconds) = resync_seconds(status) else { return format!("{left} remaining, {rate}/s") };
+    let (pace, share) = (&status.rebuild_pace, status.rebuild_share_percent);
+    let pace = text_if(share > 0, format!(" (pace {pace}: copying {share} % of the time)"));
+    format!("{left} remaining, {rate}/s, about {} left{pace}", approximate_duration(seconds))
+}
+
 fn to_text(
     status: &v1::ClusterStatus,
     metad: &v1::MetadInfo,
@@ -68,8 +82,6 @@ fn to_text(
         list(&Vec::from_iter(status.metads.iter().filter(|m| m.voter == voter).map(name)))
     };
     let (volumes, unhealthy) = (status.volumes, status.volumes_unhealthy);
-    let resync =
-        format!("{} remaining, {}/s", format_size(status.resync_left), format_size(status.resync_rate));
     let survives = if status.survives_one_node { "can" } else { "cannot" };
     let details = details(&[
         ("Cluster", format!("{} ({})", status.name, hex::encode(&status.cluster))),
@@ -84,7 +96,7 @@ fn to_text(
             "Volumes",
             format!("{volumes} ({unhealthy} unhealthy), {} provisioned", format_size(status.provisioned)),
         ),
-        ("Resync", text_if(status.resync_left > 0, resync)),
+        ("Resync", text_if(status.resync_left > 0, resync_text(status))),
     ]);
     format!("{text}\n{details}")
 }
@@ -120,6 +132,9 @@ fn to_json(
         "capacity_bytes": status.capacity, "used_bytes": status.used, "provisioned_bytes": status.provisioned,
         "usable_bytes": capacity.map(|c| c.usable), "stored_bytes": capacity.map(|c| c.stored),
         "usable_free_bytes": capacity.map(|c| c.usable_free),
-        "resync": {"left_bytes": status.resync_left, "rate": status.resync_rate},
+        "resync": {
+            "left_bytes": status.resync_left, "rate": status.resync_rate, "seconds_left": resync_seconds(status),
+            "pace": status.rebuild_pace, "share_percent": status.rebuild_share_percent,
+        },
     })
 }

@@ -158,6 +158,7 @@ fn a_holder_that_peers_still_reach_is_not_displaced() {
                 sessions: vec![],
                 stalls: vec![],
                 state_dir: None,
+                rebuild_cost: None,
             };
             fleet.send(*id, Purpose::Other, request);
         }

@@ -197,6 +197,7 @@ fn leader_refuses_while_an_in_sync_replica_may_be_reachable() {
         sessions: vec![],
         stalls: vec![],
         state_dir: None,
+        rebuild_cost: None,
     };
     fleet.send(node, Purpose::Other, heartbeat);
     assert_eq!(code(&mut fleet), Some(1261), "node 3 reaches node 2 over the data network");

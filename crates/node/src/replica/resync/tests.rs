@@ -1,6 +1,6 @@
 //! Tests of the exact messages that the target of a resync sends.
 
-use super::throttle::{BATCH, GUEST_ACTIVE_FOR, PAUSE_FACTOR};
+use super::pacer::FALLBACK_CYCLE;
 use super::*;
 use proto::{ConfigNumber, Epoch, Incarnation, ProcessNumber, ReplicaLocation};
 
@@ -221,33 +221,49 @@ fn comparing_an_unknown_attempt_fails() {
 }
 
 #[test]
-fn local_guest_io_throttles_the_resync() {
-    let many: Vec<_> = (0..100).map(|e| entry(e, 1)).collect();
-    let mut resyncs = Resyncs::default();
-    resyncs.on_guest_io(NOW);
-    resyncs.begin(SESSION, BRANCH, attempt(7));
-    resyncs.compare(SESSION, BRANCH, location(2).drive, 7, 77);
+fn a_running_resync_pauses_and_resumes_with_the_schedule() {
+    let mut resyncs = listed((0..100).map(|e| entry(e, 1)).collect(), vec![]);
+    let (window, _) = tokens(&drain(&mut resyncs));
+    assert_eq!((window.len(), resyncs.next_wake()), (WINDOW, Time::NEVER));
+    let schedule = RebuildSchedule { cycle: Span::millis(100), share_percent: 30, elapsed: Span(0) };
+    resyncs.set_schedule(NOW, schedule);
+    // Each completion starts another read, until the pause begins.
+    resyncs.on_reply(NOW + Span::millis(29), window[0], data(1));
+    let Some(Output::Apply { fetched, .. }) = resyncs.poll() else { panic!("expected an extent") };
+    resyncs.on_applied(NOW + Span::millis(29), fetched.token, Ok(16));
+    assert_eq!(drain(&mut resyncs).len(), 1);
+    let paused = NOW + Span::millis(30);
+    for &token in &window[1..] {
+        resyncs.on_reply(paused, token, data(1));
+        apply(&mut resyncs, paused, 16);
+    }
+    assert_eq!((drain(&mut resyncs).len(), resyncs.next_wake()), (0, NOW + schedule.cycle));
+    // A larger share takes effect at once.
+    resyncs
+        .set_schedule(paused, RebuildSchedule { share_percent: 60, elapsed: Span::millis(30), ..schedule });
+    resyncs.advance(paused);
+    assert_eq!(drain(&mut resyncs).len(), WINDOW - 1);
+}
+
+#[test]
+fn attempts_take_turns_in_a_full_window() {
+    let many = || (0..100).map(|e| entry(e, 1)).collect();
+    let mut resyncs = listed(many(), vec![]);
+    let (window, _) = tokens(&drain(&mut resyncs));
+    resyncs.begin(SESSION, BRANCH, ResyncAttempt { chunk: ChunkIndex(3), ..attempt(8) });
+    resyncs.compare(SESSION, BRANCH, location(2).drive, 8, 78);
     digests(&mut resyncs, 1, 2);
     let (source, target) = tokens(&drain(&mut resyncs));
-    resyncs.on_reply(NOW, source[0], Reply::Manifest { entries: many, next: None });
+    resyncs.on_reply(NOW, source[0], Reply::Manifest { entries: many(), next: None });
     resyncs.on_reply(NOW, target[0], Reply::Manifest { entries: vec![], next: None });
-    let (batch, _) = tokens(&drain(&mut resyncs));
-    assert_eq!((batch.len(), resyncs.next_wake()), (BATCH, NOW + GUEST_ACTIVE_FOR));
-    // The next batch waits until this one completes, plus a pause proportional to its duration.
-    let completed = NOW + Span::millis(3);
-    for t in batch {
-        resyncs.advance(completed);
-        resyncs.on_reply(completed, t, data(1));
-        apply(&mut resyncs, completed, 16);
+    let mut chunks = Vec::new();
+    for &token in &window[..4] {
+        resyncs.on_reply(NOW, token, data(1));
+        apply(&mut resyncs, NOW, 16);
+        let Some(Output::Source { frame, .. }) = resyncs.poll() else { panic!("expected a read") };
+        chunks.push(frame.scope.chunk.0);
     }
-    let resumed = completed + Span::millis(3 * PAUSE_FACTOR);
-    assert_eq!((drain(&mut resyncs).len(), resyncs.next_wake()), (0, resumed));
-    resyncs.advance(resumed);
-    assert_eq!(drain(&mut resyncs).len(), BATCH);
-    // Without further guest I/O, the throttle lifts.
-    resyncs.advance(NOW + GUEST_ACTIVE_FOR);
-    assert_eq!(drain(&mut resyncs).len(), WINDOW - BATCH);
-    assert_eq!(resyncs.next_wake(), Time::NEVER);
+    assert_eq!(chunks, [3, 2, 3, 2]);
 }
 
 #[test]
@@ -357,11 +373,11 @@ fn comparing_many_views_reports_progress() {
 }
 
 #[test]
-fn guest_io_on_the_source_throttles_the_resync() {
+fn without_a_schedule_guest_io_on_the_source_pauses_the_resync() {
     let mut resyncs = listed((0..100).map(|e| entry(e, 1)).collect(), vec![]);
     let (window, _) = tokens(&drain(&mut resyncs));
     assert_eq!(window.len(), WINDOW);
-    let completed = NOW + Span::millis(30);
+    let completed = NOW + Span::millis(150);
     for t in window {
         resyncs.on_reply(NOW, t, Reply::Busy);
         resyncs.on_reply(completed, t, data(1));
@@ -371,8 +387,8 @@ fn guest_io_on_the_source_throttles_the_resync() {
         !resyncs.serves_guests(NOW),
         "Busy must not propagate, or two nodes would throttle each other forever"
     );
-    let resumed = completed + Span::millis(30 * PAUSE_FACTOR);
+    let resumed = NOW + FALLBACK_CYCLE;
     assert_eq!((drain(&mut resyncs).len(), resyncs.next_wake()), (0, resumed));
     resyncs.advance(resumed);
-    assert_eq!(drain(&mut resyncs).len(), BATCH);
+    assert_eq!(drain(&mut resyncs).len(), WINDOW);
 }

@@ -1,0 +1,128 @@
+//! Measures how much resyncs slow down the guests of this node.
+//!
+//! Latency is measured from a guest's request to its completion, so it includes every drive, link and core on the
+//! way. No request is timed individually. By Little's law, the mean latency is the number of requests in flight,
+//! integrated over time, divided by the number of completions.
+//!
+//! The quiet part of each cycle gives the latency without resyncs, under the current workload. A guest that waits for
+//! I/O during a fraction *w* of the time would finish its work sooner by *w* × (1 − quiet latency / mean latency).
+//! That is its loss. A light guest therefore loses little, even if each of its requests takes much longer.
+
+use super::pacer::Cycles;
+use proto::Time;
+
+/// The weight of the past when a cycle is added to it. A change of the workload shows within about three cycles.
+const DECAY: f64 = 2.0 / 3.0;
+/// Guests count as idle after this many cycles without a completion. That includes guests whose writes are blocked
+/// until a resync ends.
+const IDLE_CYCLES: u32 = 3;
+
+/// The requests of a period.
+#[derive(Clone, Copy, Default, Debug)]
+struct Requests {
+    /// The sum of their latencies, in nanoseconds.
+    latency: f64,
+    completions: f64,
+}
+
+/// Sums over one or more cycles. Times are in nanoseconds.
+#[derive(Clone, Copy, Default, Debug)]
+struct Totals {
+    all: Requests,
+    quiet: Requests,
+    /// The time during which any request was in flight.
+    waiting: f64,
+    /// The time that the schedule gave to resyncs.
+    copying: f64,
+}
+
+impl Totals {
+    fn append(&mut self, cycle: &Totals) {
+        let add = |past: &mut f64, new: f64| *past = *past * DECAY + new;
+        for (past, new) in [(&mut self.all, cycle.all), (&mut self.quiet, cycle.quiet)] {
+            add(&mut past.latency, new.latency);
+            add(&mut past.completions, new.completions);
+        }
+        add(&mut self.waiting, cycle.waiting);
+        add(&mut self.copying, cycle.copying);
+    }
+}
+
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct GuestLatency {
+    in_flight: u32,
+    /// The time up to which `current` is complete, or `None` while nothing is measured.
+    measured_until: Option<Time>,
+    /// When the quiet part of the current cycle starts, and when the cycle ends.
+    quiet_start: Time,
+    cycle_end: Time,
+    current: Totals,
+    past: Totals,
+    /// Counts down the cycles until the guests are idle.
+    active_cycles: u32,
+}
+
+impl GuestLatency {
+    pub fn on_request(&mut self) {
+        self.in_flight += 1;
+    }
+
+    pub fn on_completion(&mut self) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+        if let Some(now) = self.measured_until {
+            self.current.all.completions += 1.0;
+            self.current.quiet.completions += f64::from(now > self.quiet_start);
+        }
+    }
+
+    /// Accounts for the time up to `now`. It must precede each request and completion. Without `cycles`, the
+    /// measurement stops and its results are dropped.
+    pub fn advance(&mut self, now: Time, cycles: Option<Cycles>) {
+        match (cycles, self.measured_until) {
+            (None, None) => {}
+            (None, Some(_)) => *self = GuestLatency { in_flight: self.in_flight, ..GuestLatency::default() },
+            (Some(cycles), None) => self.start_cycle(now, cycles),
+            (Some(cycles), Some(_)) => {
+                while self.cycle_end <= now {
+                    self.accumulate(self.cycle_end, cycles);
+                    self.end_cycle();
+                    self.start_cycle(self.cycle_end, cycles);
+                }
+                self.accumulate(now, cycles);
+            }
+        }
+    }
+
+    fn start_cycle(&mut self, now: Time, cycles: Cycles) {
+        self.measured_until = Some(now);
+        (self.quiet_start, self.cycle_end) = (cycles.quiet_start(now), cycles.next_start(now));
+    }
+
+    fn end_cycle(&mut self) {
+        let cycle = std::mem::take(&mut self.current);
+        self.past.append(&cycle);
+        self.active_cycles =
+            if cycle.all.completions > 0.0 { IDLE_CYCLES } else { self.active_cycles.saturating_sub(1) };
+    }
+
+    fn accumulate(&mut self, now: Time, cycles: Cycles) {
+        let Some(from) = self.measured_until.filter(|from| *from < now) else { return };
+        let (elapsed, quiet) = (now.since(from).0 as f64, now.since(from.max(self.quiet_start)).0 as f64);
+        self.current.all.latency += f64::from(self.in_flight) * elapsed;
+        self.current.quiet.latency += f64::from(self.in_flight) * quiet;
+        self.current.waiting += f64::from(self.in_flight > 0) * elapsed;
+        self.current.copying += cycles.share() * elapsed;
+        self.measured_until = Some(now);
+    }
+
+    /// Returns the time that the guests have lost, in percent of the time that resyncs were given. That is the
+    /// percentage of their speed that they would lose if resyncs never paused. Returns `None` if they are idle.
+    #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
+    pub fn cost(&self) -> Option<u16> {
+        let Totals { all, quiet, waiting, copying } = self.past;
+        // Without a quiet part the quiet latency is zero, which blames resyncs for all waiting.
+        let mean = |requests: Requests| requests.latency / requests.completions.max(1.0);
+        let lost = waiting * (1.0 - mean(quiet) / mean(all).max(1.0)).max(0.0);
+        (self.active_cycles > 0).then(|| (100.0 * lost / copying.max(1.0)).round() as u16)
+    }
+}
