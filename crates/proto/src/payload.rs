@@ -181,14 +181,15 @@ impl PageBuf {
     /// Makes the buffer immutable and shareable, without copying it.
     #[must_use]
     pub fn freeze(self) -> Payload {
-        Payload { pages: Arc::new(self.pages), start: 0, count: self.count }
+        Payload { pages: (self.count > 0).then(|| Arc::new(self.pages)), start: 0, count: self.count }
     }
 }
 
 /// A shared, immutable, block-aligned buffer. Cloning and slicing do not copy the data.
 #[derive(Clone)]
 pub struct Payload {
-    pages: Arc<Pages>,
+    /// `None` for an empty buffer, so that a frame without a payload needs no allocation.
+    pages: Option<Arc<Pages>>,
     start: usize,
     count: usize,
 }
@@ -196,7 +197,7 @@ pub struct Payload {
 impl Payload {
     /// Returns a payload of zero blocks.
     pub fn empty() -> Payload {
-        PageBuf::default().freeze()
+        Payload { pages: None, start: 0, count: 0 }
     }
     /// Returns a copy of `bytes`, padded with zeroes to a multiple of the block size.
     pub fn copy_of(bytes: &[u8]) -> Payload {
@@ -216,7 +217,7 @@ impl Payload {
     }
     /// Returns the contents.
     pub fn bytes(&self) -> &[u8] {
-        self.pages.0[self.start..self.start + self.count].as_bytes()
+        self.pages.as_ref().map_or(&[], |pages| pages.0[self.start..self.start + self.count].as_bytes())
     }
     /// Returns the contents of block `i`.
     ///

@@ -5,6 +5,9 @@
 
 pub mod deframer;
 pub mod frame;
+mod frames;
 pub mod handshake;
 pub mod message;
 pub mod refusal;
+
+pub use frames::Frames;
