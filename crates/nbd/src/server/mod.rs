@@ -17,8 +17,9 @@ use crate::output::{Output, Piece};
 use crate::wire::Errno;
 use handshake::{Handshake, Step};
 use proto::message::Run;
-use proto::{Generation, Payload};
+use proto::{Generation, PageBuf, Payload};
 use std::collections::VecDeque;
+use std::ops::Range;
 use transmission::Transmission;
 
 /// Identifies a request within its connection. IDs are never reused, and each must be completed exactly once.
@@ -274,6 +275,24 @@ impl Server {
             self.step(&mut rest);
         }
         input.len() - rest.len()
+    }
+
+    /// Lends out the buffer of the write that is arriving if at least `min` bytes are missing, together with their
+    /// position. The caller can then receive them without a copy. It must call [`Server::return_payload`] before it
+    /// passes any more input.
+    pub fn lend_payload(&mut self, min: usize) -> Option<(PageBuf, Range<usize>)> {
+        let Phase::Transmission(transmission) = &mut self.phase else { return None };
+        transmission.lend_payload(min)
+    }
+
+    /// Takes back the buffer from [`Server::lend_payload`], in which the first `len` missing bytes have been filled.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the buffer was not lent, or if fewer bytes were missing.
+    pub fn return_payload(&mut self, pages: PageBuf, len: usize) {
+        let Phase::Transmission(transmission) = &mut self.phase else { panic!("no buffer was lent") };
+        transmission.return_payload(pages, len, &mut self.queries);
     }
 
     fn step(&mut self, rest: &mut &[u8]) {

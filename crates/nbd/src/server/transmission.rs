@@ -19,6 +19,7 @@ use proto::limits::{BLOCK, EXPORT_CREDIT_BYTES, EXPORT_CREDIT_REQUESTS};
 use proto::message::Run;
 use proto::{Map, PageBuf};
 use std::collections::VecDeque;
+use std::ops::Range;
 
 /// The maximum number of bytes that one block status request examines; the client asks again for the rest.
 /// These 4,096 extents block the node's event loop for about a millisecond.
@@ -33,7 +34,8 @@ enum State {
     /// Receiving a write's payload into `buffer[at..end]`.
     Payload {
         write: Write,
-        buffer: PageBuf,
+        /// `None` while the I/O layer has borrowed it.
+        buffer: Option<PageBuf>,
         at: usize,
         end: usize,
     },
@@ -129,7 +131,24 @@ impl Transmission {
     }
     /// Returns the size in bytes of the buffer for a payload that is still arriving.
     pub fn awaited(&self) -> usize {
-        if let State::Payload { buffer, .. } = &self.state { buffer.bytes().len() } else { 0 }
+        if let State::Payload { end, .. } = &self.state { end.next_multiple_of(BLOCK) } else { 0 }
+    }
+    pub fn lend_payload(&mut self, min: usize) -> Option<(PageBuf, Range<usize>)> {
+        let State::Payload { buffer, at, end, .. } = &mut self.state else { return None };
+        Some((buffer.take_if(|_| *end - *at >= min)?, *at..*end))
+    }
+    pub fn return_payload(&mut self, pages: PageBuf, len: usize, queries: &mut VecDeque<Query>) {
+        // The connection may have begun to close meanwhile.
+        let State::Payload { buffer, at, end, .. } = &mut self.state else { return };
+        assert!(
+            buffer.is_none() && len <= *end - *at,
+            "the payload's buffer was not lent for that many bytes"
+        );
+        *buffer = Some(pages);
+        *at += len;
+        if at == end {
+            self.finish_write(queries);
+        }
     }
     pub fn pause(&mut self, paused: bool) {
         self.paused = paused;
@@ -170,6 +189,7 @@ impl Transmission {
                 }
             }
             State::Payload { buffer, at, end, .. } => {
+                let buffer = buffer.as_mut().expect("no input arrives while the buffer is lent");
                 let n = (*end - *at).min(input.len());
                 buffer.bytes_mut()[*at..*at + n].copy_from_slice(&input[..n]);
                 *input = &input[n..];
@@ -224,12 +244,12 @@ impl Transmission {
         buffer.bytes_mut()[..at].fill(0);
         buffer.bytes_mut()[end..].fill(0);
         self.in_flight += write.len as usize;
-        self.state = State::Payload { write, buffer, at, end };
+        self.state = State::Payload { write, buffer: Some(buffer), at, end };
     }
 
     fn finish_write(&mut self, queries: &mut VecDeque<Query>) {
         let state = std::mem::replace(&mut self.state, State::Header);
-        let State::Payload { write, buffer, .. } = state else {
+        let State::Payload { write, buffer: Some(buffer), .. } = state else {
             unreachable!("only called while receiving a payload")
         };
         let Write { cookie, offset, len, fua } = write;

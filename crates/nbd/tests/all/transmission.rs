@@ -53,6 +53,33 @@ fn error_of(mode: u8, reply: &[u8], cookie: u64, offset: u64) -> u32 {
 }
 
 #[test]
+fn payload_can_arrive_partly_in_its_lent_buffer() {
+    let mut fixture = Fixture::connected(MIB, 0);
+    let data: Vec<u8> = (0..=250).cycle().take(20 << 10).collect();
+    let request = write(9, 512, &data);
+    assert_eq!(fixture.exchange(&request[..28 + 100]), []);
+    assert!(fixture.server.lend_payload(data.len() - 99).is_none(), "fewer bytes are missing");
+    for part in [100..5000, 6000..data.len()] {
+        let (mut pages, missing) = fixture.server.lend_payload(1000).unwrap();
+        assert_eq!(missing, 512 + part.start..512 + data.len());
+        assert_eq!(fixture.server.partial_write_bytes(), 24 << 10);
+        pages.bytes_mut()[missing][..part.len()].copy_from_slice(&data[part.clone()]);
+        fixture.server.return_payload(pages, part.len());
+        if part.end == 5000 {
+            assert_eq!(fixture.exchange(&data[5000..6000]), []);
+        }
+    }
+    assert_eq!(fixture.exchange(&[]), simple(0, 9).0);
+    assert!(fixture.exchange(&compact(0, READ, 10, 512, 20 << 10)) == simple(0, 10).raw(&data).0);
+
+    fixture.exchange(&request[..28]);
+    let (pages, missing) = fixture.server.lend_payload(1).unwrap();
+    fixture.server.drain();
+    fixture.server.return_payload(pages, missing.len());
+    assert!(fixture.server.poll().is_none() && fixture.closed() == Some(Close::Drained));
+}
+
+#[test]
 fn simple_write_read_flush() {
     let mut fixture = Fixture::connected(MIB, 0);
     let data = [7; 4096];
