@@ -104,6 +104,8 @@ pub(crate) struct Segment {
     /// The replicas that failed to deliver the range in this pass.
     pub tried: SlotSet,
     second_pass: bool,
+    /// The number of reads in flight on the replica's drive when the segment was sent, including itself.
+    pub depth: u32,
 }
 
 impl Segment {
@@ -137,7 +139,8 @@ impl Reads {
     ) -> Option<Fetch> {
         let id =
             self.fetches.insert(Fetch { op, kind, parts: vec![], chunk, outstanding: 0, refused: false });
-        let segment = Segment { fetch: id, chunk, range, tried: self.source(id).0, second_pass: false };
+        let segment =
+            Segment { fetch: id, chunk, range, tried: self.source(id).0, second_pass: false, depth: 0 };
         match (kind, parents) {
             (FetchKind::Fill, parents) => {
                 self.request_inherited(cx, parents.expect("only clones are filled"), id, range)
@@ -166,12 +169,12 @@ impl Reads {
 
     /// Sends a segment to the next replica, stalls it, or records it as bad.
     fn request(&mut self, cx: &mut Context, segment: Segment) {
-        let Segment { fetch, chunk, range, tried, second_pass } = segment;
+        let Segment { fetch, chunk, range, tried, second_pass, .. } = segment;
         let (excluded, view) = self.source(fetch);
-        if let Some(slot) = cx.choose_readable(chunk, tried) {
-            cx.peers.begin_read(cx.members[chunk][slot].drive);
+        if let Some(slot) = cx.choose_for_data(chunk, tried) {
+            let depth = cx.peers.reads_mut(cx.members[chunk][slot].drive).begin();
             let request = Request::Read { view, range, bypass_cache: false, source_process: None };
-            cx.call_replica(chunk, slot, Purpose::Fetch(segment, slot), request);
+            cx.call_replica(chunk, slot, Purpose::Fetch(Segment { depth, ..segment }, slot), request);
         } else if !tried.is_superset(cx.members[chunk].in_sync) {
             self.stall(cx, segment);
         } else if second_pass {

@@ -1,10 +1,11 @@
 //! The nodes and drives that the session knows, and the last known state of each.
 //!
-//! Other parts read [`Node`] and [`Drive`] by indexing [`Peers`], which hands out no mutable references.
+//! Other parts read [`Node`] and [`Drive`] by indexing [`Peers`], which hands out no mutable references to them.
 //! Entries are never removed, so an index stays valid for the life of the session.
 
 use super::chunk::Replica;
 use crate::index::{DriveIx, NodeIx, Table};
+use crate::io::read_load::ReadLoad;
 use proto::message::DriveHello;
 use proto::{BranchId, ConnectionNumber, DriveId, Map, NodeId, ProcessNumber, Span, Time};
 use std::collections::BTreeSet;
@@ -56,8 +57,7 @@ pub(crate) struct Drive {
     pub retry_after: Time,
     /// The volume size in the drive's record of the branch, in bytes; 0 if unknown.
     pub recorded_size: u64,
-    /// Number of reads in flight.
-    pub reads: u32,
+    pub reads: ReadLoad,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -228,12 +228,8 @@ impl Peers {
         self.drives[drive].recorded_size = size;
     }
 
-    pub fn begin_read(&mut self, drive: DriveIx) {
-        self.drives[drive].reads += 1;
-    }
-
-    pub fn end_read(&mut self, drive: DriveIx) {
-        self.drives[drive].reads -= 1;
+    pub fn reads_mut(&mut self, drive: DriveIx) -> &mut ReadLoad {
+        &mut self.drives[drive].reads
     }
 
     pub fn begin_lease_wait(&mut self, now: Time, drive: DriveIx) {
