@@ -45,6 +45,7 @@
 mod attachment;
 mod bugs;
 mod combiner;
+mod deadline;
 pub mod event;
 mod metad;
 mod node;

@@ -316,7 +316,9 @@ impl Attachments {
             op: request.op,
             arrived: cx.now,
         };
-        match self.by_export.get(&export).and_then(|id| self.all.get_mut(id)) {
+        let id = self.by_export.get(&export).copied();
+        id.into_iter().for_each(|id| self.touch(id));
+        match id.and_then(|id| self.all.get_mut(&id)) {
             Some(attachment) => attachment.submit(cx, request),
             None => self.fail(cx, &request),
         }

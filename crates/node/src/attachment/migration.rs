@@ -125,6 +125,7 @@ impl Attachments {
 
     /// Passes a reply to the remote attachment that is waiting for it, if any.
     pub fn on_remote_reply(&mut self, cx: &mut Context, node: NodeId, frame: &ReplyFrame) {
+        self.reset_timers();
         for attachment in self.all.values_mut() {
             if let Phase::Remote(remote) = &mut attachment.phase
                 && remote.holder() == node

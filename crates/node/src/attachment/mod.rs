@@ -46,6 +46,7 @@ pub(crate) use instances::Instance;
 pub(crate) use verify::Verifications;
 
 use crate::bugs::SeededBugs;
+use crate::deadline::EarliestDeadline;
 use crate::event::ExportError;
 use crate::outbox::Outbox;
 use crate::status::PendingAttachment;
@@ -58,12 +59,19 @@ use instances::Instances;
 use keys::Keys;
 use proto::control::{Attached, SessionKind, VolumeRef};
 use proto::limits::{IDLE_CLOSE_DELAY, IDLE_CLOSE_DELAY_MAX};
-use proto::{BranchId, Epoch, ExportId, Map, Time};
+use proto::{BranchId, Epoch, ExportId, Map, Span, Time};
 use remote::Remote;
 use requests::Requests;
 use session::{LocalReader, LocalSession};
 use std::collections::{BTreeMap, BTreeSet};
 use volume::{GuestError, ReaderEvent};
+
+/// From this many attachments on, their timers may run late, so that one maintenance pass serves many of them. Each
+/// pass visits all attachments, so the total cost would otherwise grow with the square of their number.
+const COALESCE_TIMERS_FROM: usize = 16;
+/// How late timers may then run: this much per attachment, up to half of a session's tick.
+const SLACK_PER_ATTACHMENT: Span = Span::micros(200);
+const SLACK_MAX: Span = Span::millis(25);
 
 /// Identifies an attachment. Ids are not reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -173,6 +181,9 @@ pub(crate) struct Attachments {
     instances: Instances,
     assignments: Assignments,
     early_updates: EarlyUpdates,
+    /// Covers the timers of all attachments, except for those in `touched`, which guest I/O may have changed since.
+    earliest: EarliestDeadline,
+    touched: Vec<AttachmentId>,
     last_id: u32,
     /// Set once the node is shutting down. No new session is started after that.
     stopping: bool,
@@ -267,7 +278,47 @@ impl Attachments {
         }
     }
 
+    /// Returns when the attachments next need maintenance. The result may be too early until `reset_timers`.
     pub fn next_wake(&self, metad_has_leader: bool, verifications: &Verifications) -> Time {
+        let scan = || self.scan_timers(metad_has_leader, verifications);
+        let earliest = self.earliest.get(scan).min(self.touched_timers(metad_has_leader, verifications));
+        debug_assert!(earliest <= scan(), "an attachment's timer would be missed");
+        if self.all.len() < COALESCE_TIMERS_FROM {
+            return earliest;
+        }
+        let slack = SLACK_MAX.0.min(SLACK_PER_ATTACHMENT.0 * self.all.len() as u64);
+        earliest.0.checked_next_multiple_of(slack).map_or(Time::NEVER, Time)
+    }
+
+    /// Records that an attachment's timers may have changed although no maintenance pass follows.
+    pub fn touch(&mut self, id: AttachmentId) {
+        if self.touched.last() != Some(&id) {
+            self.touched.push(id);
+        }
+    }
+
+    /// Accounts for the timers of the attachments that were touched in this event loop iteration.
+    pub fn finish_iteration(&mut self, metad_has_leader: bool, verifications: &Verifications) {
+        self.touched.sort_unstable();
+        self.touched.dedup();
+        self.earliest.lower(self.touched_timers(metad_has_leader, verifications));
+        self.touched.clear();
+    }
+
+    /// Makes the next `next_wake` exact, after changes to any of the attachments.
+    pub fn reset_timers(&mut self) {
+        self.earliest.reset();
+        self.touched.clear();
+    }
+
+    fn touched_timers(&self, metad_has_leader: bool, verifications: &Verifications) -> Time {
+        let touched = self.touched.iter().filter_map(|id| self.all.get(id));
+        touched
+            .map(|attachment| attachment.next_wake(metad_has_leader, verifications))
+            .fold(Time::NEVER, Time::min)
+    }
+
+    fn scan_timers(&self, metad_has_leader: bool, verifications: &Verifications) -> Time {
         let attachments =
             self.all.values().map(|attachment| attachment.next_wake(metad_has_leader, verifications));
         attachments.chain(self.unattached_assignments().map(|(_, at)| at)).min().unwrap_or(Time::NEVER)

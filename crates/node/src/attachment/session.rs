@@ -487,6 +487,12 @@ impl Attachments {
         self.local_sessions().for_each(|local| local.send(outbox, event.clone()));
     }
 
+    /// Queues the notice of a drive's flush for the sessions that it may concern.
+    pub fn announce_flush(&self, outbox: &mut Outbox, event: &volume::Event) {
+        let waiting = self.local_sessions().filter(|local| local.session.follows_flushes());
+        waiting.for_each(|local| local.send(outbox, event.clone()));
+    }
+
     /// Passes an update from metad to the session of `branch`, or to all sessions if `branch` is `None`.
     pub fn on_metad_update(&mut self, outbox: &mut Outbox, branch: Option<BranchId>, event: volume::Event) {
         if self.all.values().any(|attachment| matches!(attachment.phase, Phase::Attaching(_))) {

@@ -127,6 +127,10 @@ impl Node {
 
     /// Routes a reply from `node`, which may be this node. See [`token`] for how the requester is identified.
     pub(super) fn on_reply(&mut self, now: Time, node: NodeId, frame: ReplyFrame) {
+        if frame.reply == Reply::Done && frame.token == 0 && frame.branch == BranchId(0) {
+            // The response to a link's ping.
+            return;
+        }
         self.outbox.needs_maintenance |= !matches!(
             frame.reply,
             Reply::Acks(_)
@@ -134,6 +138,7 @@ impl Node {
                 | Reply::FlushBegun { .. }
                 | Reply::FlushDone { .. }
                 | Reply::Flushed
+                | Reply::Credit { .. }
                 | Reply::Busy
                 | Reply::Queued
         );
@@ -168,8 +173,22 @@ impl Node {
                 self.attachments.send_to_branch(&mut self.outbox, branch, event);
             }
             // These concern a whole drive, and therefore every session.
-            Reply::FlushBegun { .. } | Reply::FlushDone { .. } | Reply::DriveState { .. } => {
+            Reply::FlushBegun { .. } | Reply::FlushDone { .. } => {
+                self.attachments.announce_flush(&mut self.outbox, &volume::Event::Reply { node, frame });
+            }
+            Reply::DriveState { .. } => {
                 self.attachments.broadcast(&mut self.outbox, &volume::Event::Reply { node, frame });
+            }
+            Reply::Acks(acks)
+                if acks.first().is_some_and(|first| acks.iter().all(|a| a.branch == first.branch)) =>
+            {
+                let branch = acks[0].branch;
+                let frame = ReplyFrame { token: 0, branch, drive: frame.drive, reply: Reply::Acks(acks) };
+                self.attachments.send_to_branch(
+                    &mut self.outbox,
+                    branch,
+                    volume::Event::Reply { node, frame },
+                );
             }
             // One frame can acknowledge the writes of several sessions.
             Reply::Acks(acks) => {

@@ -17,8 +17,7 @@ use store::Source;
 impl Node {
     /// Handles a request that `node` has sent through `source`.
     pub(super) fn serve(&mut self, now: Time, source: Source, node: NodeId, frame: RequestFrame) {
-        self.outbox.needs_maintenance |=
-            !matches!(frame.request, Request::Write { .. } | Request::Read { .. } | Request::Flush);
+        self.outbox.needs_maintenance |= !is_routine(&frame.request);
         let (token, scope) = (frame.token, frame.scope);
         match &frame.request {
             Request::Lease { epochs } => {
@@ -169,8 +168,11 @@ impl Node {
             Some(Endpoint::Attachment(id, instance))
                 if matches!(frame.reply, Reply::FlushBegun { .. } | Reply::FlushDone { .. }) =>
             {
-                let event = volume::Event::Reply { node: self.params.node, frame };
-                self.outbox.defer(Task::Session(id, instance, event));
+                let session = self.attachments.running_session(id, instance);
+                if session.is_some_and(|(session, ..)| session.follows_flushes()) {
+                    let event = volume::Event::Reply { node: self.params.node, frame };
+                    self.outbox.defer(Task::Session(id, instance, event));
+                }
             }
             Some(Endpoint::Attachment(id, instance))
                 if self.attachments.instance_of(id) == Some(instance) =>
@@ -262,4 +264,10 @@ impl Node {
             self.deliver(now, source, frame.clone());
         }
     }
+}
+
+/// Returns whether a request is so frequent that it must not cause a maintenance pass, and never needs one.
+fn is_routine(request: &Request) -> bool {
+    use Request::*;
+    matches!(request, Write { .. } | Read { .. } | Flush | Watermarks | Credit { .. } | Ping)
 }

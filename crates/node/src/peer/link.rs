@@ -20,7 +20,7 @@ use proto::deframer::Deframer;
 use proto::frame;
 use proto::handshake::Negotiated;
 use proto::message::{Ack, Reply, ReplyFrame, Request, RequestFrame};
-use proto::{BranchId, ConnectionNumber, DriveId, NodeId, Span, Time};
+use proto::{BranchId, ConnectionNumber, DriveId, Frames, NodeId, Span, Time};
 use store::Source;
 
 /// The side of the connection that this node is on.
@@ -65,7 +65,7 @@ pub(super) struct Link {
     requests: RequestQueue,
     /// Used on incoming links.
     pub reads: ReadQueue,
-    out: Vec<u8>,
+    out: Frames,
     acks: Vec<Ack>,
     /// The drive that sent the batched `acks`.
     acks_drive: DriveId,
@@ -88,7 +88,7 @@ impl Link {
             window: Window::new(),
             requests: RequestQueue::default(),
             reads: ReadQueue::default(),
-            out: Vec::new(),
+            out: Frames::default(),
             acks: Vec::new(),
             acks_drive: DriveId(0),
             #[cfg(feature = "next-version")]
@@ -135,7 +135,7 @@ impl Link {
     }
     /// Returns the output buffer, for encoding handshake frames and receipts.
     pub fn output_buffer(&mut self) -> &mut Vec<u8> {
-        &mut self.out
+        self.out.tail()
     }
 
     /// Sends the test version's frame, once per established outgoing link.
@@ -145,7 +145,7 @@ impl Link {
             && !matches!(self.role, Role::Acceptor { .. })
             && !std::mem::replace(&mut self.sent_next_version, true)
         {
-            frame::encode_next_version(&mut self.out);
+            frame::encode_next_version(self.out.tail());
         }
     }
 
@@ -186,7 +186,7 @@ impl Link {
     }
 
     fn send_request(&mut self, now: Time, share: usize, queued_at: Time, frame: &RequestFrame) {
-        self.encode(now, share, queued_at, |out| frame::encode_request(out, frame));
+        self.encode(now, share, queued_at, |out| out.push_request(frame));
         self.last_sent = now;
         self.awaiting_since = self.awaiting_since.or(Some(now));
     }
@@ -211,15 +211,15 @@ impl Link {
 
     fn send_reply(&mut self, now: Time, share: usize, frame: &ReplyFrame) {
         self.flush_acks();
-        self.encode(now, share, now, |out| frame::encode_reply(out, frame));
+        self.encode(now, share, now, |out| out.push_reply(frame));
     }
 
     /// Appends a frame to the output and charges it to the window.
-    fn encode(&mut self, now: Time, share: usize, queued_at: Time, encode: impl FnOnce(&mut Vec<u8>)) {
+    fn encode(&mut self, now: Time, share: usize, queued_at: Time, encode: impl FnOnce(&mut Frames)) {
         let start = self.out.len();
         encode(&mut self.out);
         if self.window.on_sent(now, share, queued_at, self.out.len() - start) {
-            frame::encode_mark(&mut self.out);
+            frame::encode_mark(self.out.tail());
         }
     }
 
@@ -247,17 +247,17 @@ impl Link {
         }
         let acks = Reply::Acks(std::mem::take(&mut self.acks));
         let frame = ReplyFrame { token: 0, branch: BranchId(0), drive: self.acks_drive, reply: acks };
-        frame::encode_reply(&mut self.out, &frame);
+        self.out.push_reply(&frame);
         if let Reply::Acks(mut buffer) = frame.reply {
             buffer.clear();
             self.acks = buffer;
         }
     }
     /// Takes all queued output and continues with the empty buffer `spare`.
-    pub fn take_output(&mut self, spare: Vec<u8>) -> Vec<u8> {
+    pub fn take_output(&mut self, spare: Vec<u8>) -> Frames {
         debug_assert!(spare.is_empty(), "the spare buffer must be empty");
         self.flush_acks();
-        std::mem::replace(&mut self.out, spare)
+        std::mem::replace(&mut self.out, spare.into())
     }
     /// Records that bytes have arrived, which resets the timeouts.
     pub fn on_bytes_received(&mut self, now: Time) {
@@ -289,7 +289,7 @@ mod tests {
 
     /// Returns the kinds of the frames that the link has sent since the last call.
     fn sent_kinds(link: &mut Link) -> Vec<Kind> {
-        let (bytes, mut kinds) = (link.take_output(Vec::new()), vec![]);
+        let (bytes, mut kinds) = (link.take_output(Vec::new()).into_vec(), vec![]);
         let mut rest = &bytes[..];
         while let Some((header, tail)) = rest.split_first_chunk() {
             let header = Header::read(header, Some(frame::PROTOCOL_VERSION)).unwrap();
@@ -322,7 +322,7 @@ mod tests {
         for frame in [ack(5, 1), ack(5, 2), begun, ack(5, 3), ack(6, 4)] {
             link.reply(Time::ZERO, usize::MAX, frame);
         }
-        let bytes = link.take_output(Vec::new());
+        let bytes = link.take_output(Vec::new()).into_vec();
         assert!(!link.has_output());
         let (mut input, mut deframer) = (&bytes[..], Deframer::new());
         deframer.end_handshake(proto::frame::PROTOCOL_VERSION, proto::ClusterId(1));

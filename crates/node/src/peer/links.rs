@@ -18,6 +18,7 @@ use super::bundle::Bundle;
 use super::link::{Link, Phase, Role};
 use super::window;
 use crate::bugs::SeededBugs;
+use crate::deadline::EarliestDeadline;
 use crate::event::{Effect, LinkId};
 use proto::compat::{FeatureLevel, SUPPORTED};
 use proto::control::NodeSummary;
@@ -130,6 +131,9 @@ pub(crate) struct Links {
     busy: usize,
     /// The number of links on which requests wait for the window.
     backlogged: usize,
+    /// The incoming links that may hold back reads.
+    holding: Vec<LinkId>,
+    earliest: EarliestDeadline,
 }
 
 impl Links {
@@ -147,6 +151,8 @@ impl Links {
             dirty: Vec::new(),
             busy: 0,
             backlogged: 0,
+            holding: Vec::new(),
+            earliest: EarliestDeadline::default(),
         }
     }
     #[cfg(feature = "bugs")]
@@ -178,7 +184,9 @@ impl Links {
             peer.listed = true;
         }
     }
+    /// Every step of dialling, handshaking and closing passes through here.
     fn peer(&mut self, node: NodeId) -> &mut Peer {
+        self.earliest.reset();
         self.peers.entry(node).or_insert_with(|| Peer::new(Bundle::new(None)))
     }
     /// Records that bytes have arrived on a link, which resets its timeouts.
@@ -204,10 +212,10 @@ impl Links {
                 let (source, peer) = link.source.zip(node).expect("an admitted link has a source and a peer");
                 match frame.request {
                     Request::Read { .. } if link.reads.is_flooded() => failed(node, Refusal::Invalid, true),
-                    Request::Read { .. } => link
-                        .reads
-                        .admit(now, frame)
-                        .map_or(Incoming::Handled, |frame| Incoming::Request { source, peer, frame }),
+                    Request::Read { .. } => match link.reads.admit(now, frame) {
+                        Some(frame) => Incoming::Request { source, peer, frame },
+                        None => self.on_read_held(id),
+                    },
                     _ => Incoming::Request { source, peer, frame },
                 }
             }
@@ -252,6 +260,13 @@ impl Links {
             // The message is not valid for this role or phase.
             _ => failed(node, Refusal::Invalid, true),
         })
+    }
+    fn on_read_held(&mut self, id: LinkId) -> Incoming {
+        if !self.holding.contains(&id) {
+            self.holding.push(id);
+        }
+        self.earliest.lower(self.links[&id].reads.notify_at());
+        Incoming::Handled
     }
     /// Returns the outgoing links to `node`, if all of them are up.
     fn bundle(&self, node: NodeId) -> Option<&Bundle> {
@@ -341,7 +356,11 @@ impl Links {
 
     /// Takes a read that was held back and may be served now, with its source and its sender.
     pub fn release_read(&mut self, now: Time) -> Option<(Source, NodeId, RequestFrame)> {
-        self.links.values_mut().find_map(|link| Some((link.source?, link.peer()?, link.reads.release(now)?)))
+        self.holding.retain(|id| self.links.get(id).is_some_and(|link| link.reads.has_held()));
+        self.holding.iter().find_map(|id| {
+            let link = self.links.get_mut(id)?;
+            Some((link.source?, link.peer()?, link.reads.release(now)?))
+        })
     }
     /// Queues a reply, or drops it if the link has closed.
     pub fn reply(&mut self, now: Time, id: LinkId, frame: ReplyFrame) {
@@ -359,6 +378,7 @@ impl Links {
         if link.has_output() && !had_output {
             self.dirty.push(id);
         }
+        self.earliest.lower(Links::timer(self.me.node, link));
         Some(result)
     }
     /// Keeps a sent buffer for reuse, unless it is very large or enough are kept already.
@@ -372,9 +392,9 @@ impl Links {
     }
     /// Emits one `Effect::Send` for each link with queued output.
     pub fn send_all(&mut self, out: &mut VecDeque<Effect>) {
-        for id in std::mem::take(&mut self.dirty) {
-            self.send(id, out);
-        }
+        let mut dirty = std::mem::take(&mut self.dirty);
+        dirty.drain(..).for_each(|id| self.send(id, out));
+        self.dirty = dirty;
     }
     fn send(&mut self, id: LinkId, out: &mut VecDeque<Effect>) {
         if let Some(link) = self.links.get_mut(&id).filter(|link| link.has_output()) {
@@ -411,13 +431,14 @@ impl Links {
                 }
             });
         }
-        ids.retain(|id| self.deadline(&self.links[id]) <= now);
+        self.earliest.reset();
+        ids.retain(|id| Links::deadline(me, &self.links[id]) <= now);
         ids
     }
     /// Returns the time at which the link times out unless it receives something.
-    fn deadline(&self, link: &Link) -> Time {
+    fn deadline(me: NodeId, link: &Link) -> Time {
         match (&link.phase, link.role) {
-            (Phase::Up(agreed), _) if agreed.peer == self.me.node => Time::NEVER,
+            (Phase::Up(agreed), _) if agreed.peer == me => Time::NEVER,
             (Phase::Up(_), Role::Dialler { .. }) => {
                 link.awaiting_since.map_or(Time::NEVER, |t| t + RESPONSE_TIMEOUT)
             }
@@ -435,12 +456,18 @@ impl Links {
     /// Returns the time of the next dial, ping, notification or timeout.
     pub fn next_wake(&self) -> Time {
         let dials = self.undialled().map(|(_, peer)| peer.dial_at);
-        let links = self.links.values().map(|link| {
-            let ping_at =
-                if link.peer() == Some(self.me.node) { Time::NEVER } else { link.ping_at(PING_INTERVAL) };
-            ping_at.min(link.reads.notify_at()).min(self.deadline(link))
-        });
+        let links = self.links.values().map(|link| Links::timer(self.me.node, link));
         dials.chain(links).min().unwrap_or(Time::NEVER)
+    }
+    /// Like [`next_wake`](Self::next_wake), but cheap. The result may be too early until the next `maintain`.
+    pub fn earliest_wake(&self) -> Time {
+        let earliest = self.earliest.get(|| self.next_wake());
+        debug_assert!(earliest <= self.next_wake(), "a link's timer would be missed");
+        earliest
+    }
+    fn timer(me: NodeId, link: &Link) -> Time {
+        let ping_at = if link.peer() == Some(me) { Time::NEVER } else { link.ping_at(PING_INTERVAL) };
+        ping_at.min(link.reads.notify_at()).min(Links::deadline(me, link))
     }
 
     /// Dials the known shards of `node` that have no link.
@@ -464,6 +491,7 @@ impl Links {
         self.send(id, out);
     }
     pub fn on_accepted(&mut self, now: Time, id: LinkId, from: NodeId) {
+        self.earliest.reset();
         self.links.insert(id, Link::new(id, Role::Acceptor { from }, Phase::AwaitingHello, now));
     }
 

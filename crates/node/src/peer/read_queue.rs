@@ -131,6 +131,10 @@ impl ReadQueue {
         }
     }
 
+    pub fn has_held(&self) -> bool {
+        self.held > 0
+    }
+
     pub fn has_replies(&self) -> bool {
         !self.replies.is_empty()
     }

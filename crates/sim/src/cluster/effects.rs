@@ -41,7 +41,7 @@ impl World {
             }
             Effect::Dial { link, to, shard, .. } => self.dial(host, run_id, link, (index_of(to), shard)),
             Effect::Send { link, bytes } => {
-                let transit = self.net.send(now, (host, run_id, link), bytes, &mut machine.rng);
+                let transit = self.net.send(now, (host, run_id, link), bytes.into_vec(), &mut machine.rng);
                 self.schedule_transits(transit);
             }
             Effect::CloseLink { link } => {

@@ -67,6 +67,7 @@ pub fn code(e: &Event) -> u64 {
         Event::IterationEnd => 12 << 32,
         Event::Shutdown => 13 << 32,
         Event::CacheEnabled { handle } => 44 << 32 | u64::from(*handle),
+        Event::StopDrive { handle, .. } => 21 << 32 | u64::from(*handle),
         Event::CacheSettings(_) => 14 << 32,
         Event::SharedCacheValues { token, .. } => 15 << 32 ^ *token,
     }
@@ -82,7 +83,7 @@ pub fn effect(e: &Effect) -> String {
             other => format!("io {} on {handle}: {other:?}", io.0),
         },
         Effect::Send { link, bytes } => {
-            format!("send {} bytes on {link:?}:{}", bytes.len(), frames(bytes))
+            format!("send {} bytes on {link:?}:{}", bytes.len(), frames(&bytes.clone().into_vec()))
         }
         Effect::Meta { token, request: MetaRequest::Heartbeat { .. } } => format!("meta {token}: heartbeat"),
         Effect::SharedCacheGet { token, names } => format!("shared cache #{token}: get {}", names.len()),

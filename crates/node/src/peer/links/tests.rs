@@ -109,7 +109,7 @@ fn idle_link_is_pinged_and_times_out_without_a_response() {
     let link = dialled(&mut out).unwrap();
     links.on_dialled(T0, link, &mut out);
     let Some(Effect::Send { bytes, .. }) = out.pop_front() else { panic!("expected a Hello") };
-    let Ok(Some(Message::Hello(hello))) = Deframer::new().next(&mut &bytes[..]) else {
+    let Ok(Some(Message::Hello(hello))) = Deframer::new().next(&mut &bytes.into_vec()[..]) else {
         panic!("expected a Hello")
     };
     assert_eq!((hello.from, hello.to, hello.process), (NodeId(1), NodeId(2), ProcessNumber(5)));

@@ -398,7 +398,7 @@ impl Cluster {
                 }
             }
             Effect::Dial { link, to, address, .. } => self.dial(id, link, to, &address),
-            Effect::Send { link, bytes } => self.send(id, link, &bytes),
+            Effect::Send { link, bytes } => self.send(id, link, &bytes.into_vec()),
             Effect::CloseLink { link } => {
                 self.seen.closed_links.insert((id, link));
                 if let Some((peer, peer_link)) = self.other_end(id, link) {
