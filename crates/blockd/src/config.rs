@@ -3,6 +3,7 @@
 //! The file holds only settings that are local to the node. Cluster-wide settings are stored in metad.
 //! Validation never touches a drive or a socket. `docs/reference/configuration.md` documents every key.
 
+use crate::shard::count::ShardCount;
 use daemon::config::{self, ConfigError};
 use daemon::{Address, OptionalPort};
 use hex::FromHex;
@@ -65,6 +66,10 @@ pub struct Config {
     pub metad_file: Option<PathBuf>,
     /// Paths at which to look for drives at startup. `state_dir` records each drive that was found once.
     pub drives: Vec<PathBuf>,
+    /// Stable paths of the block devices whose write caches survive a power loss. Guests' flushes do not wait for them.
+    pub power_loss_protected: Vec<PathBuf>,
+    /// The number of threads that serve the drives and volumes.
+    pub shards: ShardCount,
     /// A drive is failed if one of its I/Os takes longer than this many seconds. 0 disables the timeout.
     pub drive_timeout_secs: u32,
     /// The rate at which each drive discards freed space, in MiB per second. 0 disables discards.
@@ -101,6 +106,8 @@ impl Default for Config {
             metad: Vec::new(),
             metad_file: None,
             drives: Vec::new(),
+            shards: ShardCount::Auto,
+            power_loss_protected: Vec::new(),
             // Twice the kernel's own timeout, so that a controller reset can succeed first.
             drive_timeout_secs: 60,
             discard_mib_per_sec: 256,
@@ -136,6 +143,7 @@ impl Config {
         DeviceSettings {
             io_timeout: Span::secs(self.drive_timeout_secs.into()),
             discard: rate.map(|bytes_per_sec| DiscardPolicy { bytes_per_sec, delay: DISCARD_DELAY }),
+            ..DeviceSettings::default()
         }
     }
 
@@ -171,6 +179,15 @@ impl Config {
         let drives: Vec<PathBuf> = self.drives.iter().map(|drive| base.join(drive)).collect();
         if let Some(i) = (1..drives.len()).find(|&i| drives[..i].contains(&drives[i])) {
             return Err(format!("drives: \"{}\" is listed twice", drives[i].display()));
+        }
+        // A kernel name such as /dev/sda may belong to another drive after a reboot.
+        let is_stable = |path: &Path| path.starts_with("/dev") && path.components().count() > 3;
+        if let Some(path) = self.power_loss_protected.iter().find(|path| !is_stable(path)) {
+            return Err(format!(
+                "power_loss_protected: \"{}\" is not a stable name of a block device. Use its link in \
+                 /dev/disk/by-id",
+                path.display()
+            ));
         }
         config::check_log_filter(&self.log)?;
         let (state_dir, metad_file) =
@@ -229,6 +246,7 @@ mod tests {
             admin_address = "[::1]:0"
             metad = ["127.0.0.1:7001", "m2:7001"]
             drives = ["drive0", "/dev/nvme0n1"]
+            shards = 16
             log = "info,node=debug"
             log_format = "json"
             "#,
@@ -241,6 +259,10 @@ mod tests {
         assert_eq!(c.admin_socket, Path::new("/etc/blockd/admin.sock"));
         assert_eq!(c.drives, [PathBuf::from("/etc/blockd/drive0"), "/dev/nvme0n1".into()]);
         assert_eq!(c.log_format, LogFormat::Json);
+        assert_eq!(
+            (c.shards, parse("shards = 'auto'").unwrap().shards),
+            (ShardCount::Fixed(16), ShardCount::Auto)
+        );
     }
 
     #[test]
@@ -276,6 +298,11 @@ mod tests {
             ("metad = ['a:1']\ncluster = 'xyz'", "cluster: a cluster id must be"),
             ("metad = ['a:1']\ndrives = ['/x', '/x']", "drives: \"/x\" is listed twice"),
             ("metad = ['a:1']\nlog = 'a=b=c'", "log: invalid log filter"),
+            ("metad = ['a:1']\npower_loss_protected = ['/dev/sda']", "\"/dev/sda\" is not a stable name"),
+            ("metad = ['a:1']\npower_loss_protected = ['/srv/a/file']", "is not a stable name"),
+            ("shards = 0", "shards: must be \"auto\" or a number from 1 to 16"),
+            ("shards = 17", "shards: must be"),
+            ("shards = 'all'", "shards: must be"),
             ("metad = 3", "invalid type"),
         ] {
             let e = parse(text).unwrap_err();

@@ -6,15 +6,16 @@
 //!
 //! # Threads
 //!
-//! - The **shard** thread runs the data path. It owns the state machine and one io_uring ([`ring`]), through
-//!   which it serves the guests ([`export`]), the connections to other nodes ([`net`]) and the drives.
-//!   It recognizes clients that reconnect by their records ([`clients`]).
-//! - The **handshake** thread ([`net::Handshaker`]) accepts, dials and authenticates TCP connections, and then hands
-//!   them to the shard.
+//! - The **shards** run the data path: shard 0 on the main thread, and the others on threads named `shard-N`. Each owns
+//!   a state machine and one io_uring ([`ring`]), through which it serves its guests ([`export`]), its links to other
+//!   shards ([`net`]) and its drives. They share only what is needed to open a volume, such as the records by which
+//!   they recognize clients that reconnect ([`clients`]).
+//! - The **handshake** threads ([`net::Handshaker`]) accept, dial and authenticate TCP connections, and then hand
+//!   them to a shard.
 //! - The **control** thread ([`control`]) runs a tokio runtime for everything that may be slow: requests to
 //!   metad, the admin API and signals.
 //! - The **monitoring** thread ([`monitoring`]) serves the metrics over HTTPS, and tests the links and drives on request.
-//! - Short-lived threads find, open and lock drives ([`device`]) and then hand them to the shard.
+//! - Short-lived threads find, open and lock drives ([`device`]) and then hand them to a shard.
 //! - Two threads talk to Redis, if the read cache is shared.
 //! - One thread per drive executes its discards.
 //! - One thread per connected hypervisor handles its vhost-user messages ([`export::vhost_user`]).

@@ -1,24 +1,27 @@
 //! Startup and shutdown of the daemon.
 //!
 //! [`run`] locks the state directory, binds the data port, joins the cluster if necessary, binds the
-//! remaining sockets, starts the search for drives and the control thread, and then runs the shard on the calling
-//! thread.
+//! remaining sockets, starts the search for drives and the control thread, and then runs the shards, the first of
+//! them on the calling thread.
 
 use crate::config::{Config, format_cluster};
-use crate::control::ToShard;
 use crate::control::admin::NodeInfo;
 use crate::control::enrollment::{self, Hosts};
 use crate::control::member::Member;
 use crate::control::metad_client::{CallError, MetadClient};
 use crate::control::search::Search;
 use crate::control::thread::{self, Setup};
+use crate::control::{ToControl, ToShard};
+use crate::export::NodeWide;
 use crate::export::nbd::Limits;
 use crate::monitoring::{self, METRICS_PORT};
 use crate::net::{Handshaker, listener};
 use crate::ring::Ring;
+use crate::shard::count::Policy;
+use crate::shard::group::Group;
 use crate::shard::machine::StateMachine;
-use crate::shard::mailbox::{Mailbox, Sender};
-use crate::shard::{Shard, StopOutcome};
+use crate::shard::mailbox::Mailbox;
+use crate::shard::{Shard, StopOutcome, Tag};
 use crate::state_dir::{Identity, StateDir, boot_id};
 use crate::sys;
 use anyhow::{Context, bail};
@@ -27,8 +30,10 @@ use daemon::logging::FilterHandle;
 use daemon::{Address, OptionalPort};
 use node::NodeParams;
 use pki::{Credential, Subject};
-use proto::{DriveId, ProcessNumber};
+use proto::compat::FeatureLevel;
+use proto::{DriveId, ProcessNumber, ShardId};
 use std::net::TcpListener;
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -37,6 +42,9 @@ use tokio::sync::mpsc;
 
 /// Interval between warnings while the node waits to join the cluster.
 const JOIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The stack of a shard's thread, in bytes. It equals the usual limit of the main thread, which runs shard 0.
+const SHARD_STACK_BYTES: usize = 8 << 20;
 
 /// The listener for other nodes. It is bound first because the registration includes its address.
 struct DataListener {
@@ -54,16 +62,17 @@ struct Listeners {
     admin_port: Option<TcpListener>,
 }
 
-/// Runs the node until it is asked to stop. `new_machine` creates the state machine once the node's identity
-/// is known.
+/// Runs the node until it is asked to stop. `new_machine` creates each shard's state machine, on that
+/// shard's thread.
 ///
 /// # Errors
-/// Fails if a resource cannot be set up, if metad refuses to let the node join, or if io_uring fails.
+/// Fails if a resource cannot be set up, if metad refuses to let the node join, or if io_uring is
+/// unavailable. A later failure of a shard ends the process.
 pub fn run<C: StateMachine>(
     config: &Config,
     config_path: PathBuf,
     log: FilterHandle,
-    new_machine: impl FnOnce(NodeParams) -> C,
+    new_machine: impl Fn(NodeParams) -> C + Sync,
 ) -> anyhow::Result<StopOutcome> {
     let started = Instant::now();
     sys::raise_limits();
@@ -79,30 +88,20 @@ pub fn run<C: StateMachine>(
     let (identity, request, metad) = identify(config, &mut state, &runtime, request, &hosts)?;
     let state = Arc::new(state);
     let listeners = bind_listeners(config, &state, inherited_nbd)?;
-    log_start(&identity, &state, &data.address);
-    let (mailbox, wake) = Mailbox::new().context("cannot create an eventfd")?;
-    let to_shard = mailbox.sender();
-    let member = Arc::new(Member::new(metad, request, state.clone(), to_shard.clone()));
+    let shard_policy = Policy { setting: config.shards, configured_drives: config.drives.len() };
+    let mailboxes = create_mailboxes(shard_policy, &state)?;
+    let shards = Group::new(mailboxes.iter().map(|(mailbox, _)| mailbox.sender()).collect());
+    log_start(&identity, &state, &data.address, shards.count());
+    let member = Arc::new(Member::new(metad, request, state.clone(), shards.clone()));
     runtime.spawn(enrollment::keep_renewed(member.clone(), hosts));
-    let (to_control, from_shard) = mpsc::unbounded_channel();
-    let machine = new_machine(NodeParams {
-        cluster: identity.cluster,
-        node: identity.node,
-        process: state.process,
-        boot_id: boot_id().context("cannot read the kernel's boot id")?,
-        seed: daemon::random_u64().context("cannot get random bytes from the kernel")?,
-        new_cipher: keys::xts::new_cipher,
-    });
+    let (to_control, from_shards) = mpsc::unbounded_channel();
     let nbd_address = nbd_address(config, &listeners, &data.address)?;
     let monitoring = prepare_monitoring(config, &state, &data)?;
     let (tls, encrypt) = (member.metad.tls().clone(), config.encrypt_replication);
-    let handshaker = Handshaker::start(tls, encrypt, data.listener, listeners.nbd_port, to_shard.clone())
-        .context("cannot start the handshake thread")?;
-    // Sending cannot fail in practice, because the control thread runs until the process exits.
-    let mut shard =
-        Shard::new(machine, ring, (mailbox, wake), handshaker, move |message| drop(to_control.send(message)));
-    configure_shard(&mut shard, config, &member)?;
-    shard.listen(listeners.nbd.into());
+    let handshaker = Handshaker::start(tls, encrypt, data.listener, listeners.nbd_port, shards.clone())
+        .context("cannot start the handshake threads")?;
+    let exports = NodeWide::new(state.clients()?);
+    let launcher = Launcher { config, member: &member, handshaker, exports, to_control, new_machine };
     mount_drives(config, &state, &member)?;
     let info = Arc::new(NodeInfo {
         name: member.registration.name.clone(),
@@ -115,7 +114,8 @@ pub fn run<C: StateMachine>(
     let setup = Setup {
         member: member.clone(),
         info,
-        from_shard,
+        from_shards,
+        shard_policy,
         vhost_user: state.vhost_user_sockets()?,
         admin_socket: listeners.admin,
         admin_port: listeners.admin_port,
@@ -123,70 +123,135 @@ pub fn run<C: StateMachine>(
         log,
         config: config_path,
     };
-    start_control(runtime, setup, to_shard)?;
+    start_control(runtime, setup, shards)?;
     daemon::notify_ready();
-    let outcome = shard.run().context("the event loop failed")?;
-    clean_up(config, &state, shard.failed_drives(), owns_nbd_socket)?;
+    let outcome = launcher.run_all(ring, mailboxes, listeners.nbd);
+    remove_sockets(config, owns_nbd_socket);
     if outcome == StopOutcome::Clean {
-        member.report_stopped(&control);
+        member.clone().report_stopped(&control);
     }
     Ok(outcome)
 }
 
-fn log_start(identity: &Identity, state: &StateDir, data_address: &Address) {
+fn log_start(identity: &Identity, state: &StateDir, data_address: &Address, shards: u8) {
     tracing::info!(
         version = crate::VERSION,
         node_id = identity.node.0,
         cluster = format_cluster(identity.cluster),
         process = state.process.0,
         %data_address,
+        shards,
         "blockd starting"
     );
 }
 
-/// Gives the shard its settings, and what earlier processes have stored for it.
-fn configure_shard<C: StateMachine>(
-    shard: &mut Shard<C>,
-    config: &Config,
-    member: &Member,
-) -> anyhow::Result<()> {
-    let name = Some(member.registration.name.clone()).filter(|name| !name.is_empty());
-    let name = name.unwrap_or_else(|| member.node.to_string());
-    let (connections, tcp_connections) = (config.nbd_clients, config.nbd_tcp_clients);
-    shard.configure_exports(&name, Limits { connections, tcp_connections, ..Limits::default() });
-    shard.configure_drives(config.device_settings());
-    shard.restore_clients(member.state.clients()?);
-    shard.set_members(member.state.members()?);
-    Ok(())
+/// A shard's mailbox, and the eventfd that signals its messages.
+type Inbox = (Mailbox<ToShard>, OwnedFd);
+
+/// Decides the number of shards, and returns a mailbox for each.
+fn create_mailboxes(policy: Policy, state: &StateDir) -> anyhow::Result<Vec<Inbox>> {
+    let (count, wanted) = (policy.allowed(state)?, policy.wanted(state)?);
+    if count < wanted {
+        let level = FeatureLevel::SHARDS;
+        tracing::info!(
+            wanted,
+            "running one shard; restart blockd once the cluster has feature level {level}"
+        );
+    }
+    (0..count).map(|_| Mailbox::new().context("cannot create an eventfd")).collect()
 }
 
-/// Records the failed drives and removes the socket files that this process has created. The control thread may
-/// not have recorded the latest failures, and the process does not wait for it.
-fn clean_up(
-    config: &Config,
-    state: &StateDir,
-    failed: impl IntoIterator<Item = DriveId>,
-    owns_nbd_socket: bool,
-) -> anyhow::Result<()> {
-    for drive in failed {
-        state.set_failed(&drive.to_string())?;
+/// Everything from which the shards' threads build their shards.
+struct Launcher<'a, F> {
+    config: &'a Config,
+    member: &'a Member,
+    handshaker: Handshaker,
+    exports: NodeWide,
+    to_control: mpsc::UnboundedSender<(u8, ToControl)>,
+    new_machine: F,
+}
+
+impl<C: StateMachine, F: Fn(NodeParams) -> C + Sync> Launcher<'_, F> {
+    /// Runs all shards until they have stopped. Shard 0 runs on this thread, which has created `ring`, and accepts the
+    /// clients on `nbd`.
+    fn run_all(&self, ring: Ring<Tag>, mailboxes: Vec<Inbox>, nbd: UnixListener) -> StopOutcome {
+        let mut mailboxes = (0..).zip(mailboxes);
+        let (_, first) = mailboxes.next().expect("there is at least one shard");
+        std::thread::scope(|scope| {
+            let spawn = |(index, mailbox)| {
+                let run = move || {
+                    let ring = or_exit(index, Ring::new().context("cannot set up io_uring"));
+                    or_exit(index, self.run(index, ring, mailbox, None))
+                };
+                let thread =
+                    std::thread::Builder::new().name(format!("shard-{index}")).stack_size(SHARD_STACK_BYTES);
+                or_exit(index, thread.spawn_scoped(scope, run).context("cannot start a thread"))
+            };
+            let threads: Vec<_> = mailboxes.map(spawn).collect();
+            let own = or_exit(0, self.run(0, ring, first, Some(nbd)));
+            let others = threads.into_iter().map(|thread| thread.join().expect("a panic aborts the process"));
+            others.fold(own, |so_far, next| if so_far == StopOutcome::Clean { next } else { so_far })
+        })
     }
+
+    fn run(
+        &self,
+        index: u8,
+        ring: Ring<Tag>,
+        mailbox: Inbox,
+        nbd: Option<UnixListener>,
+    ) -> anyhow::Result<StopOutcome> {
+        let (config, member, count) = (self.config, self.member, self.member.shards().count());
+        let machine = (self.new_machine)(NodeParams {
+            cluster: member.cluster,
+            node: member.node,
+            process: member.process,
+            shard: ShardId { index, count },
+            boot_id: boot_id().context("cannot read the kernel's boot id")?,
+            seed: daemon::random_u64().context("cannot get random bytes from the kernel")?,
+            new_cipher: keys::xts::new_cipher,
+        });
+        let to_control = self.to_control.clone();
+        // Sending cannot fail in practice, because the control thread runs until the process exits.
+        let control = move |message| drop(to_control.send((index, message)));
+        let mut shard = Shard::new(machine, ring, mailbox, self.handshaker.clone(), control);
+        shard.join(member.node, index, member.shards().clone(), self.exports.clone());
+        let name = Some(member.registration.name.clone()).filter(|name| !name.is_empty());
+        let (connections, tcp_connections) = (config.nbd_clients, config.nbd_tcp_clients);
+        let limits = Limits { connections, tcp_connections, ..Limits::default() }.divided_among(count);
+        shard.configure_exports(&name.unwrap_or_else(|| member.node.to_string()), limits);
+        shard.configure_drives(config.device_settings());
+        shard.declare_protected_drives(config.power_loss_protected.clone());
+        shard.set_members(member.state.members()?);
+        nbd.into_iter().for_each(|listener| shard.listen(listener.into()));
+        let outcome = shard.run().context("the event loop failed")?;
+        // The control thread may not have recorded the latest failures, and the process does not wait for it.
+        shard.failed_drives().try_for_each(|drive| member.state.set_failed(&drive.to_string()))?;
+        Ok(outcome)
+    }
+}
+
+/// Ends the process after an error in a shard, because the others cannot work without it.
+fn or_exit<T>(shard: u8, result: anyhow::Result<T>) -> T {
+    result.unwrap_or_else(|error| {
+        let _ = daemon::finish(Err(error.context(format!("shard {shard} has failed"))));
+        sys::exit_now(1)
+    })
+}
+
+/// Removes the socket files that this process has created.
+fn remove_sockets(config: &Config, owns_nbd_socket: bool) {
     let _ = std::fs::remove_file(&config.admin_socket);
     if owns_nbd_socket {
         let _ = std::fs::remove_file(&config.nbd_socket);
     }
-    Ok(())
 }
 
-fn start_control(
-    runtime: tokio::runtime::Runtime,
-    setup: Setup,
-    shard: Sender<ToShard>,
-) -> anyhow::Result<()> {
+fn start_control(runtime: tokio::runtime::Runtime, setup: Setup, shards: Group) -> anyhow::Result<()> {
     let run = move || {
         if let Err(error) = thread::run(&runtime, setup) {
             tracing::error!(%error, "the control thread failed; shutting down");
-            shard.send(ToShard::Stop);
+            shards.broadcast(|| ToShard::Stop);
         }
     };
     std::thread::Builder::new()
@@ -341,6 +406,10 @@ fn identify(
         // A reinstalled host continues where its predecessor stopped. The predecessor's record of drive
         // failures is lost, so every drive may have lost unflushed writes.
         state.continue_after(ProcessNumber(response.process))?;
+        // A new node thus has all its shards from the start.
+        if let Ok(level @ 1..) = u16::try_from(response.feature_level) {
+            state.set_feature_level(FeatureLevel(level))?;
+        }
         for known in &response.drives {
             state.set_failed(&DriveId(known.drive).to_string())?;
             state.set_drive(DriveId(known.drive), Path::new(&known.path))?;

@@ -15,11 +15,21 @@ use std::time::Duration;
 /// a lease.
 #[must_use]
 pub fn now() -> Time {
+    Time(clock_nanos(libc::CLOCK_BOOTTIME))
+}
+
+/// Returns the CPU time that the calling thread has used.
+#[must_use]
+pub fn thread_cpu_time() -> Duration {
+    Duration::from_nanos(clock_nanos(libc::CLOCK_THREAD_CPUTIME_ID))
+}
+
+fn clock_nanos(clock: libc::clockid_t) -> u64 {
     let mut t = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the pointer refers to a local `timespec` that is valid for writes.
-    let r = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut t) };
-    assert_eq!(r, 0, "CLOCK_BOOTTIME can be read");
-    Time(t.tv_sec.cast_unsigned() * 1_000_000_000 + t.tv_nsec.cast_unsigned())
+    let r = unsafe { libc::clock_gettime(clock, &raw mut t) };
+    assert_eq!(r, 0, "the clock can be read");
+    t.tv_sec.cast_unsigned() * 1_000_000_000 + t.tv_nsec.cast_unsigned()
 }
 
 /// Creates an eventfd. It is blocking so that io_uring waits on it instead of returning EAGAIN.

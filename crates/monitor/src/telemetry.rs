@@ -141,6 +141,8 @@ impl Telemetry {
             cpu_cores: report.cpu_cores,
             memory_bytes: report.memory_bytes,
             cache: report.cache,
+            shards: report.shards.clone(),
+            shards_after_restart: report.shards_after_restart,
         }
     }
 

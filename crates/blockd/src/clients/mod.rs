@@ -12,8 +12,10 @@
 //! - A record with a connection is never removed.
 
 mod identity;
+mod shared;
 
 pub use identity::ClientId;
+pub use shared::SharedClients;
 
 use identity::Presence;
 use node::ResumePoint;

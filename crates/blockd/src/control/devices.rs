@@ -1,5 +1,6 @@
 //! The `BlockdDevices` service: vhost-user-blk sockets, and the volumes behind kernel block devices.
 
+use super::mappings::MappingTable;
 use super::member::Member;
 use super::sockets::Sockets;
 use crate::export::mapping::State;
@@ -12,7 +13,7 @@ use api::v1::{self, ErrorDetail};
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse};
 use proto::exit;
 use std::sync::Arc;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
@@ -25,6 +26,7 @@ type Result<T> = std::result::Result<T, Status>;
 pub(super) struct Devices {
     pub member: Arc<Member>,
     pub sockets: Sockets,
+    pub mappings: Arc<MappingTable>,
     pub nbd_socket: String,
 }
 
@@ -35,15 +37,21 @@ pub(super) fn error(code: u32, exit_code: u8, message: String, fix: impl Into<St
     api::error::status(Code::FailedPrecondition, &detail)
 }
 
-/// Runs `function` on the shard.
-pub(super) async fn on_shard<T: Send + 'static>(
+/// Waits for the response of a shard.
+async fn from_shard<T>(response: oneshot::Receiver<T>) -> Result<T> {
+    response.await.map_err(|_| Status::unavailable("blockd is shutting down"))
+}
+
+/// Runs `function` on every shard, and returns the results.
+pub(super) async fn on_shards<T: Send + 'static>(
     member: &Member,
-    function: impl FnOnce(&mut Exports, &mut Ring<Tag>) -> T + Send + 'static,
-) -> Result<T> {
-    Handle(member.shard().clone())
-        .call(function)
-        .await
-        .map_err(|_| Status::unavailable("blockd is shutting down"))
+    function: impl FnOnce(&mut Exports, &mut Ring<Tag>) -> T + Clone + Send + 'static,
+) -> Result<Vec<T>> {
+    let mut results = Vec::new();
+    for shard in 0..member.shards().count() {
+        results.push(from_shard(Handle(member.shards().get(shard).clone()).call(function.clone())).await?);
+    }
+    Ok(results)
 }
 
 impl Devices {
@@ -118,17 +126,14 @@ impl BlockdDevices for Devices {
         request: Request<v1::OpenMappingRequest>,
     ) -> Result<Response<Self::OpenMappingStream>> {
         let v1::OpenMappingRequest { id, volume } = request.into_inner();
-        let mut states = on_shard(&self.member, move |exports, ring| {
-            let (mappings, mut cx) = exports.mappings(ring);
-            mappings.open(&mut cx, id, volume)
-        })
-        .await?;
+        let mappings = self.mappings.clone();
         let ((sender, receiver), nbd_socket) = (mpsc::channel(1), self.nbd_socket.clone());
         tokio::spawn(async move {
+            let Some(mut states) = mappings.open(id, &volume).await else { return };
             loop {
                 let state = states.borrow_and_update().clone();
                 let message = match state {
-                    State::Opening => None,
+                    State::Opening | State::OtherShard(_) => None,
                     State::Open { size, read_only, fenced } => {
                         let (pid, nbd_socket) = (std::process::id(), nbd_socket.clone());
                         Some(Ok(v1::MappingState { size, read_only, fenced, pid, nbd_socket }))
@@ -154,11 +159,7 @@ impl BlockdDevices for Devices {
         let v1::ServeUblkRequest { id, index, queue_depth } = request.into_inner();
         let depth = u16::try_from(queue_depth).ok().filter(|depth| (1..=UBLK_DEPTH_MAX).contains(depth));
         let depth = depth.ok_or_else(|| Status::invalid_argument("the queue depth is out of range"))?;
-        let served = on_shard(&self.member, move |exports, ring| {
-            let (mappings, mut cx) = exports.mappings(ring);
-            mappings.serve_ublk(&mut cx, id, index, depth)
-        });
-        served.await?.map_err(|cause| {
+        from_shard(self.mappings.serve_ublk(id, index, depth)).await?.map_err(|cause| {
             let message = format!("blockd cannot serve /dev/ublkc{index}: {cause}");
             error(2410, exit::for_io(&cause), message, "map the volume with --method nbd")
         })?;
@@ -169,12 +170,7 @@ impl BlockdDevices for Devices {
         &self,
         request: Request<v1::CloseMappingRequest>,
     ) -> Result<Response<v1::CloseMappingResponse>> {
-        let id = request.into_inner().id;
-        on_shard(&self.member, move |exports, ring| {
-            let (mappings, mut cx) = exports.mappings(ring);
-            mappings.close(&mut cx, id);
-        })
-        .await?;
+        from_shard(self.mappings.close(request.into_inner().id)).await?;
         Ok(Response::new(v1::CloseMappingResponse {}))
     }
 }

@@ -2,11 +2,11 @@
 //!
 //! A socket serves one hypervisor at a time, because two guests that share a disk unknowingly destroy its contents.
 
-use super::devices::{error, on_shard};
+use super::devices::{error, on_shards};
 use super::member::Member;
-use crate::export::Handle;
 use crate::export::vhost_user::{self, Options, State};
 use crate::net::listener;
+use crate::shard::group::Group;
 use api::v1::VhostUserExport;
 use proto::exit;
 use std::collections::BTreeMap;
@@ -98,9 +98,9 @@ impl Sockets {
         let bound = bound.map_err(io::Error::other)?;
         bound.set_nonblocking(true)?;
         let (options, activity) = (socket.options.clone(), socket.activity.clone());
-        let shard = Handle(self.member.shard().clone());
+        let shards = self.member.shards().clone();
         socket.listener =
-            Some(tokio::spawn(accept(UnixListener::from_std(bound)?, options, activity, shard)));
+            Some(tokio::spawn(accept(UnixListener::from_std(bound)?, options, activity, shards)));
         Ok(())
     }
 
@@ -173,7 +173,7 @@ impl Sockets {
             let _ = std::fs::remove_file(self.path(&volume));
         }
         // The device goes first, so that the end of its connection does not look as if the guest had closed the disk.
-        on_shard(&self.member, move |exports, ring| {
+        on_shards(&self.member, move |exports, ring| {
             let (devices, mut cx) = exports.vhost_user(ring);
             devices.revoke(&mut cx, &volume);
         })
@@ -190,7 +190,8 @@ impl Sockets {
     }
 
     async fn states(&self) -> Result<BTreeMap<String, State>, Status> {
-        on_shard(&self.member, |exports, ring| BTreeMap::from_iter(exports.vhost_user(ring).0.states())).await
+        let states = on_shards(&self.member, |exports, ring| exports.vhost_user(ring).0.states()).await?;
+        Ok(states.into_iter().flatten().collect())
     }
 
     fn describe(&self, socket: &Socket, states: &BTreeMap<String, State>) -> VhostUserExport {
@@ -212,7 +213,7 @@ impl Sockets {
 }
 
 /// Accepts hypervisors, and starts a thread for each.
-async fn accept(listener: UnixListener, options: Options, activity: watch::Sender<Activity>, shard: Handle) {
+async fn accept(listener: UnixListener, options: Options, activity: watch::Sender<Activity>, shards: Group) {
     loop {
         let started = async {
             let connection = listener.accept().await?.0.into_std()?;
@@ -222,7 +223,7 @@ async fn accept(listener: UnixListener, options: Options, activity: watch::Sende
                     "a second hypervisor was refused while the first was connected",
                 ));
             }
-            start(Arc::new(connection), &options, &activity, &shard)
+            start(Arc::new(connection), &options, &activity, &shards)
         };
         if let Err(error) = started.await {
             report(&options.volume, &activity, error.to_string());
@@ -235,14 +236,14 @@ fn start(
     connection: Arc<UnixStream>,
     options: &Options,
     activity: &watch::Sender<Activity>,
-    shard: &Handle,
+    shards: &Group,
 ) -> io::Result<()> {
     activity.send_replace(Activity { connection: Some(connection.clone()), last_error: String::new() });
-    let (options, for_thread, shard) = (options.clone(), activity.clone(), shard.clone());
+    let (options, for_thread, shards) = (options.clone(), activity.clone(), shards.clone());
     let serve = move || {
         let volume = options.volume.clone();
         tracing::info!(volume, "hypervisor connected over vhost-user");
-        match vhost_user::serve(&connection, options, &shard) {
+        match vhost_user::serve(&connection, &options, &shards) {
             Ok(()) => tracing::info!(volume, "hypervisor disconnected"),
             Err(message) => report(&volume, &for_thread, message),
         }

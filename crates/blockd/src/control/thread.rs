@@ -3,11 +3,13 @@
 
 use super::admin::{self, NodeInfo};
 use super::devices::Devices;
+use super::mappings::MappingTable;
 use super::member::Member;
 use super::sockets::Sockets;
 use super::{ToControl, ToShard};
 use crate::config::Config;
 use crate::export::vhost_user;
+use crate::shard::count::Policy;
 use crate::{monitoring, sys};
 use api::v1::blockd_devices_server::BlockdDevicesServer;
 use daemon::logging::FilterHandle;
@@ -31,8 +33,10 @@ pub struct Setup {
     pub member: Arc<Member>,
     /// Constant properties of the node, for the status call.
     pub info: Arc<NodeInfo>,
-    /// Messages from the shard.
-    pub from_shard: mpsc::UnboundedReceiver<ToControl>,
+    /// Messages from the shards, each with the index of its sender.
+    pub from_shards: mpsc::UnboundedReceiver<(u8, ToControl)>,
+    /// Decides the number of shards of the next process.
+    pub shard_policy: Policy,
     /// The vhost-user-blk sockets that earlier processes have stored.
     pub vhost_user: Vec<vhost_user::Options>,
     /// The bound admin socket.
@@ -55,7 +59,7 @@ pub fn runtime() -> io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
-/// Runs the control plane until the shard is dropped.
+/// Runs the control plane until the shards are dropped.
 ///
 /// # Errors
 /// Fails if a listening socket cannot be registered with the runtime.
@@ -64,7 +68,8 @@ pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
         let Setup {
             member,
             info,
-            mut from_shard,
+            mut from_shards,
+            shard_policy,
             vhost_user,
             admin_socket,
             admin_port,
@@ -74,7 +79,7 @@ pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
         } = setup;
         tokio::spawn(member.clone().registration_loop());
         tokio::spawn(member.clone().watch_loop(info.nbd_address.clone()));
-        super::upkeep::spawn(&member);
+        super::upkeep::spawn(&member, shard_policy);
         monitoring::start(&member, monitoring)?;
         admin_socket.set_nonblocking(true)?;
         let socket = tokio_stream::wrappers::UnixListenerStream::new(tokio::net::UnixListener::from_std(
@@ -82,7 +87,9 @@ pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
         )?);
         let server = || Server::builder().accept_http1(true);
         let sockets = Sockets::restore(member.clone(), info.nbd_socket.as_ref(), vhost_user).await;
-        let devices = Devices { member: member.clone(), sockets, nbd_socket: info.nbd_socket.clone() };
+        let mappings = Arc::new(MappingTable::new(member.shards().clone()));
+        let devices =
+            Devices { member: member.clone(), sockets, mappings, nbd_socket: info.nbd_socket.clone() };
         let routes = admin::routes(&member, &info).add_service(BlockdDevicesServer::new(devices));
         serve(server().add_routes(routes).serve_with_incoming(socket));
         if let Some(port) = admin_port {
@@ -96,8 +103,8 @@ pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
             );
         }
         tokio::spawn(signals(member.clone(), log, config));
-        while let Some(message) = from_shard.recv().await {
-            tokio::spawn(member.clone().handle(message));
+        while let Some((shard, message)) = from_shards.recv().await {
+            tokio::spawn(member.clone().handle(shard, message));
         }
         Ok(())
     })
@@ -135,7 +142,7 @@ async fn signals(member: Arc<Member>, log: FilterHandle, config: PathBuf) {
         stopping = true;
         tracing::info!("shutting down: draining sessions, flushing drives and returning leases");
         daemon::notify_stopping();
-        member.shard().send(ToShard::Stop);
+        member.shards().broadcast(|| ToShard::Stop);
         tokio::spawn(async {
             tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
             tracing::error!("shutdown timed out after 10 s; the next start will run crash recovery");

@@ -3,21 +3,23 @@
 
 use super::member::Member;
 use super::{ToControl, ToShard};
+use crate::shard::count::Policy;
 use std::sync::Arc;
 use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts the tasks. They are separate because each can wait for a long time.
-pub fn spawn(member: &Arc<Member>) {
+pub fn spawn(member: &Arc<Member>, shard_policy: Policy) {
     tokio::spawn(feed_watchdog(member.clone()));
     tokio::spawn(measure_drives(member.clone()));
     tokio::spawn(forget_removed_drives(member.clone()));
     tokio::spawn(store_metad_addresses(member.clone()));
     tokio::spawn(store_members(member.clone()));
+    tokio::spawn(plan_shards(member.clone(), shard_policy));
 }
 
-/// Feeds the watchdog after each round trip through the shard's event loop, so that a hang of either thread stops it.
+/// Feeds the watchdog after each round trip through the shards' event loops, so that a hang of any thread stops it.
 async fn feed_watchdog(member: Arc<Member>) {
     let Some(interval) = daemon::watchdog_interval() else { return };
     loop {
@@ -53,8 +55,8 @@ async fn forget_removed_drives(member: Arc<Member>) {
             let drive = missing.drive;
             tracing::info!(%drive, "the missing drive was removed from the cluster");
             member.mounts.clear_missing(drive, &missing.path);
-            member.shard().send(ToShard::ForgetDrive(drive));
-            member.clone().handle(ToControl::Removed { drive }).await;
+            member.shards().broadcast(|| ToShard::ForgetDrive(drive));
+            member.clone().handle(0, ToControl::Removed { drive }).await;
         }
     }
 }
@@ -87,5 +89,35 @@ async fn store_members(member: Arc<Member>) {
             tokio::time::sleep(INTERVAL).await;
             members.mark_changed();
         }
+    }
+}
+
+/// Stores the cluster's feature level, and reports when a restart would change the number of shards. The next start
+/// needs the level even without metad.
+async fn plan_shards(member: Arc<Member>, policy: Policy) {
+    let mut has_failed = false;
+    loop {
+        let (level, state) = (member.snapshot().level, member.state.clone());
+        let plan = move || {
+            level.map(|level| state.set_feature_level(level)).transpose()?;
+            policy.allowed(&state)
+        };
+        let planned = tokio::task::spawn_blocking(plan).await.expect("state directory updates do not panic");
+        let running = member.shards().count();
+        match &planned {
+            Ok(next) if member.replace_shards_after_restart(*next) != *next && *next != running => {
+                tracing::info!(
+                    running,
+                    after_restart = next,
+                    "a restart of blockd will change the number of shards"
+                );
+            }
+            Err(error) if !has_failed => {
+                tracing::warn!(%error, "cannot record the feature level in state_dir")
+            }
+            Ok(_) | Err(_) => {}
+        }
+        has_failed = planned.is_err();
+        tokio::time::sleep(INTERVAL).await;
     }
 }

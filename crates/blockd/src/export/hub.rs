@@ -6,14 +6,17 @@
 //!   each disconnect and can drop that client's queued requests.
 //! - When an export closes, its requests that the [`Throttle`] holds follow the close to the state machine, which
 //!   fails them. They therefore never reach the volume.
-//! - A front end learns that an export is ready only once its client's record in [`Clients`] is durable.
+//! - A front end learns that an export is ready only once its client's record in [`SharedClients`] is durable.
 
+use super::routes::{MOVES_MAX, Routes};
 use super::statistics::{Series, SeriesId, Statistics, volume_name};
 use super::throttle::{self, Source, Throttle};
-use super::{Owner, Requester};
-use crate::clients::{ClientId, Clients, Disk, Key};
+use super::{Call, Exports, Owner, Requester};
+use crate::clients::{ClientId, Disk, Key, SharedClients};
 use crate::control::{ExportStatus, ToControl};
 use crate::counters::{Kind, Totals};
+use crate::ring::Ring;
+use crate::shard::Tag;
 use node::{Event, ExportError, ExportInfo, ResumePoint};
 use proto::limits::{EXPORT_CREDIT_BYTES, EXPORT_CREDIT_REQUESTS};
 use proto::qos::LimitsUpdate;
@@ -46,6 +49,8 @@ struct Export {
     series: Option<SeriesId>,
     /// Set while the export is open and its volume has limits.
     limited: Option<Source>,
+    /// The name under which the export is counted in the [`Routes`], once it has opened.
+    route: Option<String>,
 }
 
 /// A guest request that the state machine has not completed yet.
@@ -76,22 +81,40 @@ impl Refusal {
             error: Some(error),
         }
     }
+
+    /// Returns the shard on which a client that has moved `moves` times must try again, if any.
+    pub fn next_shard(&self, moves: u8) -> Option<u8> {
+        match self.error {
+            Some(ExportError::OtherShard(shard)) if moves < MOVES_MAX => Some(shard),
+            _ => None,
+        }
+    }
+}
+
+impl From<String> for Refusal {
+    fn from(message: String) -> Refusal {
+        Refusal { error: None, message }
+    }
 }
 
 /// The outcome of an open, with the client that must learn of it.
 pub(super) type Opened = (Owner, Result<Disk, Refusal>);
 
-/// The state that all front ends share. The shard drains [`Hub::events`] and [`Hub::to_control`].
+/// The state that all front ends share. The shard drains [`Hub::events`], [`Hub::to_control`] and
+/// [`Hub::to_siblings`].
 #[derive(Default)]
 pub struct Hub {
     /// The node's name, for error messages.
     pub node: String,
     /// The records by which clients are recognized when they reconnect.
-    pub records: Clients,
+    pub(super) records: SharedClients,
+    pub(super) routes: Routes,
     /// Events for the state machine, in order.
     pub events: VecDeque<Event>,
     /// Messages for the control thread.
     pub to_control: Vec<ToControl>,
+    /// Calls for other shards, with their indexes.
+    pub to_siblings: Vec<(u8, Call)>,
     /// The completed requests of all volumes, by [`Kind`].
     pub completed: [Totals; Kind::ALL.len()],
     /// Number of guest requests received.
@@ -112,6 +135,24 @@ pub struct Hub {
 
 /// The calls of the front ends.
 impl Hub {
+    /// Fails with [`ExportError::OtherShard`] if a client that has moved `moves` times should not try this shard.
+    pub(super) fn check_shard(&self, key: &Key, moves: u8) -> Result<(), Refusal> {
+        let point = self.records.get(key).map(|disk| disk.point);
+        match self.routes.redirect(&key.volume, point, moves) {
+            Some(shard) => Err(Refusal::new(&self.node, &key.volume, ExportError::OtherShard(shard))),
+            None => Ok(()),
+        }
+    }
+
+    /// Has another shard run `function`.
+    pub(super) fn call_sibling(
+        &mut self,
+        shard: u8,
+        function: impl FnOnce(&mut Exports, &mut Ring<Tag>) + Send + 'static,
+    ) {
+        self.to_siblings.push((shard, Box::new(function)));
+    }
+
     /// Starts to open a volume. Unless this fails, [`FrontEnd::opened`](super::FrontEnd::opened) follows.
     pub(super) fn open(&mut self, owner: Owner, key: Key) -> Result<ExportId, Refusal> {
         if self.draining {
@@ -133,6 +174,7 @@ impl Hub {
             in_flight_bytes: 0,
             series: None,
             limited: None,
+            route: None,
         };
         self.exports.insert(export, entry);
         Ok(export)
@@ -314,15 +356,18 @@ impl Hub {
         // A client that resumes may use a name that the volume no longer has.
         let name = if let Phase::Open(info) = &phase { &info.name } else { &entry.key.volume };
         entry.series.get_or_insert_with(|| self.statistics.open(self.now, volume_name(name)));
+        if matches!(phase, Phase::Open(_)) && entry.route.is_none() {
+            self.routes.opened(entry.route.insert(volume_name(name).into()));
+        }
         entry.phase = phase;
-        self.records.connect(&entry.key, disk);
+        self.records.change().connect(&entry.key, disk);
         self.look_up_limits(export);
         self.ready_if_recorded(export)
     }
 
     fn ready_if_recorded(&mut self, export: ExportId) -> Option<Opened> {
         let Export { key, phase, owner, .. } = self.exports.get(&export)?;
-        let Some(mut disk) = self.records.get(key).filter(|_| self.records.is_durable(key)) else {
+        let Some(mut disk) = self.records.get_durable(key) else {
             self.unrecorded.push(export);
             return None;
         };
@@ -332,10 +377,9 @@ impl Hub {
         Some(((*owner)?, Ok(disk)))
     }
 
-    /// Handles the response to [`ToControl::SaveClients`]. After an error, the clients that are not recorded are
+    /// Handles the result of any shard's [`ToControl::SaveClients`]. After an error, the clients that are not recorded are
     /// refused, because the next process would take them for new guests.
     pub(super) fn records_saved(&mut self, result: &Result<(), String>) -> Vec<Opened> {
-        self.records.finish_save(self.now, result.is_ok());
         let waiting = std::mem::take(&mut self.unrecorded);
         let outcome = |export| {
             let Err(error) = result else { return self.ready_if_recorded(export) };
@@ -347,7 +391,7 @@ impl Hub {
             );
             let owner = self.owner(export)?;
             self.close(export, false);
-            Some((owner, Err(Refusal { error: None, message })))
+            Some((owner, Err(message.into())))
         };
         waiting.into_iter().filter_map(outcome).collect()
     }
@@ -355,13 +399,15 @@ impl Hub {
     /// Records that an open export continues in a new session.
     pub fn continued(&mut self, export: ExportId, point: ResumePoint) {
         if let Some(entry) = self.exports.get(&export) {
-            self.records.advance(&entry.key, point);
+            self.records.change().advance(&entry.key, point);
         }
     }
 
     pub(super) fn refused(&mut self, export: ExportId, error: ExportError) -> Option<Opened> {
         let entry = self.take(export)?;
-        tracing::info!(volume = entry.key.volume, %error, "export refused");
+        if !matches!(error, ExportError::OtherShard(_)) {
+            tracing::info!(volume = entry.key.volume, %error, "export refused");
+        }
         Some((entry.owner?, Err(Refusal::new(&self.node, &entry.key.volume, error))))
     }
 
@@ -390,7 +436,7 @@ impl Hub {
             "export failed: the volume's contents may differ from what the client expects; its requests \
              fail until it closes the volume or exits"
         );
-        self.records.advance(&entry.key, ResumePoint::Fenced);
+        self.records.change().advance(&entry.key, ResumePoint::Fenced);
         match entry.phase {
             Phase::Opening(Some(disk)) => {
                 self.record_client(export, Phase::Broken, Disk { point: ResumePoint::Fenced, ..disk })
@@ -431,13 +477,16 @@ impl Hub {
         if let Some(series) = entry.series {
             self.statistics.close(self.now, series);
         }
+        if let Some(name) = &entry.route {
+            self.routes.closed(self.now, name);
+        }
         Some(entry)
     }
 
     fn remove(&mut self, export: ExportId, deliberate: bool) -> Option<Export> {
         let entry = self.take(export)?;
         if !matches!(entry.phase, Phase::Opening(_)) {
-            self.records.disconnect(self.now, &entry.key, deliberate);
+            self.records.change().disconnect(self.now, &entry.key, deliberate);
         }
         Some(entry)
     }

@@ -4,19 +4,22 @@
 //! devices. They make no decisions about volumes. Each opens volumes and submits requests through the [`Hub`], and
 //! [`Exports`] routes the state machine's effects back to it.
 //!
+//! Each shard has its own exports. A client that names a volume of another shard moves there before it does any I/O.
+//!
 //! A client that hangs, sends garbage or disconnects does not affect the others, and its memory is bounded.
 
 mod hub;
 pub mod mapping;
 pub mod nbd;
+mod routes;
 pub mod statistics;
 mod throttle;
 pub mod vhost_user;
 
 pub use hub::Hub;
 
-use self::nbd::{ConnId, Nbd};
-use crate::clients::Disk;
+use self::nbd::{ConnId, ConnectionCounts, Nbd};
+use crate::clients::{Clients, Disk, SharedClients};
 use crate::control::{ToControl, ToShard};
 use crate::ring::Ring;
 use crate::shard::Tag;
@@ -25,7 +28,8 @@ use hub::{Opened, Refusal};
 use mapping::Mappings;
 use node::{ExportError, ExportInfo};
 use proto::qos::LimitsUpdate;
-use proto::{ExportId, Geometry, Ticket, Time, VolumeId};
+use proto::{ExportId, Geometry, ShardId, Ticket, Time, VolumeId};
+use routes::Routes;
 use tokio::sync::oneshot;
 use vhost_user::VhostUser;
 use volume::{GuestError, GuestReply};
@@ -75,6 +79,23 @@ trait FrontEnd {
     fn closed(&mut self, cx: &mut Context, client: u64);
 }
 
+/// The state that the exports of all shards share. It is used when a client connects or disconnects, and never for its
+/// requests.
+#[derive(Clone, Default)]
+pub struct NodeWide {
+    records: SharedClients,
+    routes: Routes,
+    nbd_connections: ConnectionCounts,
+}
+
+impl NodeWide {
+    /// Creates the state with the client records that earlier processes have stored.
+    #[must_use]
+    pub fn new(records: Clients) -> NodeWide {
+        NodeWide { records: records.into(), ..NodeWide::default() }
+    }
+}
+
 /// All exports of a shard.
 #[derive(Default)]
 pub struct Exports {
@@ -86,6 +107,13 @@ pub struct Exports {
 }
 
 impl Exports {
+    /// Makes these the exports of `shard`, which shares `node` with its siblings. Call it before any client connects.
+    pub fn share(&mut self, shard: ShardId, node: NodeWide) {
+        (self.hub.records, self.hub.routes) = (node.records, node.routes);
+        self.hub.routes.shard = shard;
+        self.nbd.counts = node.nbd_connections;
+    }
+
     /// Returns the NBD front end, with the context for calling it.
     pub fn nbd<'a>(&'a mut self, ring: &'a mut Ring<Tag>) -> (&'a mut Nbd, Context<'a>) {
         (&mut self.nbd, Context { hub: &mut self.hub, ring })
@@ -187,6 +215,17 @@ impl Exports {
 
     /// Handles the response to [`ToControl::SaveClients`].
     pub fn records_saved(&mut self, ring: &mut Ring<Tag>, result: &Result<(), String>) {
+        self.hub.records.change().finish_save(self.hub.now, result.is_ok());
+        // The save may have included the records of the other shards' clients.
+        let ShardId { index, count } = self.hub.routes.shard;
+        for sibling in (0..count).filter(|sibling| *sibling != index) {
+            let result = result.clone();
+            self.hub.call_sibling(sibling, move |exports, ring| exports.admit_recorded(ring, &result));
+        }
+        self.admit_recorded(ring, result);
+    }
+
+    fn admit_recorded(&mut self, ring: &mut Ring<Tag>, result: &Result<(), String>) {
         let outcomes = self.hub.records_saved(result);
         self.notify(ring, outcomes);
     }

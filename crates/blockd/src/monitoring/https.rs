@@ -47,7 +47,7 @@ impl Site {
         let deny = |caller, reason| {
             let address = request.extensions.get().and_then(|client: &Client| client.address);
             let record = AuditRecord::new(caller, address, api::audit::METRICS, "").denied(reason);
-            self.control.spawn(self.member.clone().handle(ToControl::Audit(Box::new(record))));
+            self.control.spawn(self.member.clone().handle(0, ToControl::Audit(Box::new(record))));
         };
         match checked {
             Ok(token) if !token.may(api::audit::METRICS) => {

@@ -8,8 +8,9 @@ use super::window::Windows;
 use crate::control::member::{ClusterSnapshot, Member};
 use crate::control::{Status, ToShard, cache, pools};
 use crate::net::PeerTraffic;
+use crate::shard::status::ShardStatus;
 use api::telemetry::REPORT_INTERVAL;
-use api::v1::{LinkActivity, NodeReport, SpaceReport};
+use api::v1::{LinkActivity, NodeReport, ShardActivity, SpaceReport};
 use proto::{DriveId, NodeId, Span, Time};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,6 +22,8 @@ use tokio::time::MissedTickBehavior;
 const SPACE_INTERVAL_MAX: Span = Span::secs(60);
 /// Counting delays guest I/O for a time that grows with the replicas, so each replica postpones the next count by this.
 const SPACE_INTERVAL_PER_REPLICA: Span = Span::millis(1);
+/// The most volumes that a report names for one shard.
+const SHARD_VOLUMES_MAX: usize = 32;
 /// How often the results of `blockd smart` are read.
 const DRIVE_HEALTH_INTERVAL: Duration = Duration::from_secs(20);
 
@@ -41,7 +44,7 @@ pub async fn run(member: Arc<Member>, windows: Arc<Mutex<Windows>>, metrics_addr
         if let Some(response) = member.metad.report(report).await {
             space.is_delivered = !response.needs_space;
             if let Some(settings) = response.cache.filter(|new| cache_settings.as_ref() != Some(new)) {
-                cache::apply(member.shard(), cache_settings.insert(settings));
+                cache::apply(member.shards(), cache_settings.insert(settings));
             }
             pools::reconcile(&member, response.drives).await;
         }
@@ -49,9 +52,11 @@ pub async fn run(member: Arc<Member>, windows: Arc<Mutex<Windows>>, metrics_addr
 }
 
 /// The counters at the previous report, except those of the volumes and drives.
+#[derive(Clone)]
 struct Previous {
     at: Time,
     cpu: Duration,
+    shard_cpu: Vec<Duration>,
     peers: BTreeMap<NodeId, PeerTraffic>,
 }
 
@@ -63,9 +68,10 @@ fn measure(
     previous: &mut Option<Previous>,
 ) -> NodeReport {
     let cpu = daemon::process::cpu_time();
-    let previous = previous.replace(Previous { at: status.now, cpu, peers: status.peers.clone() });
+    let shard_cpu = status.shards.iter().map(|shard| shard.cpu).collect();
+    let current = Previous { at: status.now, cpu, shard_cpu, peers: status.peers.clone() };
     // The first report has no period, and therefore no rates.
-    let previous = previous.unwrap_or(Previous { at: status.now, cpu, peers: BTreeMap::new() });
+    let previous = previous.replace(current.clone()).unwrap_or(current);
     let period = status.now.since(previous.at);
     let per_second = |amount: f64| if period.0 == 0 { 0.0 } else { amount * 1e9 / period.0 as f64 };
     let link = |peer: NodeId| {
@@ -79,6 +85,12 @@ fn measure(
             received_bytes_per_second: per_second(now.received.saturating_sub(before.received) as f64),
         }
     };
+    let shard = |(shard, cpu_before): (&ShardStatus, &Duration)| ShardActivity {
+        cpu_cores: per_second(shard.cpu.saturating_sub(*cpu_before).as_secs_f64()),
+        drives: shard.drives.clone(),
+        volume_count: u32::try_from(shard.volumes.len()).unwrap_or(u32::MAX),
+        volumes: shard.volumes.iter().take(SHARD_VOLUMES_MAX).cloned().collect(),
+    };
     let mut windows = locked(windows);
     let mut drives = windows.advance_drives(status, period);
     drives.iter_mut().for_each(|drive| drive.health = snapshot.health.get(&DriveId(drive.drive)).cloned());
@@ -90,6 +102,8 @@ fn measure(
         cpu_cores: per_second(cpu.saturating_sub(previous.cpu).as_secs_f64()),
         memory_bytes: daemon::process::Usage::now().map_or(0, |usage| usage.resident_bytes),
         cache: Some(status.cache),
+        shards: status.shards.iter().zip(&previous.shard_cpu).map(shard).collect(),
+        shards_after_restart: snapshot.shards_after_restart.into(),
         ..NodeReport::default()
     }
 }
@@ -123,7 +137,9 @@ impl Space {
             let (mut report, mut replicas) = (SpaceReport::default(), 0);
             // One drive at a time, so that the shard serves guests in between.
             for &(drive, _) in &usage {
-                let sizes = member.ask_shard(|reply| ToShard::ReplicaSizes(drive, reply)).await?;
+                let sizes = member
+                    .ask_shard(member.shard_of_drive(drive)?, |reply| ToShard::ReplicaSizes(drive, reply))
+                    .await?;
                 report.drives.extend(sizes.is_some().then_some(drive.0));
                 for (branch, bytes) in sizes.into_iter().flatten() {
                     *report.branches.entry(branch.0).or_default() += bytes;

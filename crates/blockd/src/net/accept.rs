@@ -47,19 +47,31 @@ pub struct Port {
 /// # Errors
 /// Fails if the socket cannot be configured or registered.
 pub fn bounded(listener: std::net::TcpListener) -> io::Result<Listener> {
+    bounded_for(listener, 1)
+}
+
+/// Like [`bounded`], for a port to which each shard of a peer makes one connection for each of this node's `shards`.
+fn bounded_for(listener: std::net::TcpListener, shards: u8) -> io::Result<Listener> {
     listener.set_nonblocking(true)?;
     sys::maximize_backlog(&listener)?;
-    let limit = usize::try_from(sys::descriptors() / 16).unwrap_or(usize::MAX).clamp(1, CONNECTIONS_MAX);
+    let (shards, share) =
+        (usize::from(shards), usize::try_from(sys::descriptors() / 16).unwrap_or(usize::MAX));
+    let limit = share.clamp(shards * shards, shards * CONNECTIONS_MAX);
     Ok(Listener::new(tokio::net::TcpListener::from_std(listener)?).with_limit(limit))
 }
 
 impl Port {
-    /// Creates a port that the log calls `name`.
+    /// Creates a port that the log calls `name`, and on which a peer can select one of `shards` shards.
     ///
     /// # Errors
     /// Fails as [`bounded`] does.
-    pub fn new(name: &'static str, listener: std::net::TcpListener, failures: Failures) -> io::Result<Port> {
-        Ok(Port { name, listener: bounded(listener)?, failures })
+    pub fn new(
+        name: &'static str,
+        listener: std::net::TcpListener,
+        shards: u8,
+        failures: Failures,
+    ) -> io::Result<Port> {
+        Ok(Port { name, listener: bounded_for(listener, shards)?, failures })
     }
 
     /// Runs `handshake` for each connection. Never returns, and cancels the handshakes when it is dropped.

@@ -1,16 +1,19 @@
-//! The thread that establishes and authenticates all TCP connections of the data path.
+//! The threads that establish and authenticate all TCP connections of the data path.
 //!
-//! Handshakes cost far more CPU time than a guest request, and anyone can start one. On a thread of their own they
-//! delay neither the shard nor the heartbeats. The thread checks the kind of a peer's certificate. The shard then
+//! Handshakes cost far more CPU time than a guest request, and anyone can start one. On threads of their own they
+//! delay neither the shards nor the heartbeats. The threads check the kind of a peer's certificate. The shard then
 //! checks that the node or user still belongs to the cluster, because it also has to close established connections.
-//! The thread also serves the [`probe`]s of other members.
+//! The threads also serve the [`probe`]s of other members.
+//!
+//! A peer selects shard N by negotiating `blockd-shard/N` with ALPN (RFC 7301). Shard 0 has no such name, as in releases
+//! without shards, and also gets the NBD clients.
 
 use super::accept::{Failures, Port};
 use super::tls::{Session, Transport};
 use super::{Socket, probe};
 use crate::clients::ClientId;
 use crate::control::ToShard;
-use crate::shard::mailbox::Sender;
+use crate::shard::group::Group;
 use crate::sys;
 use api::listener::Connection;
 use daemon::Resolver;
@@ -21,7 +24,7 @@ use proto::NodeId;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::TcpListener;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -35,6 +38,16 @@ const PLAINTEXT_ALLOWED: [u8; 1] = [0];
 /// How long a connection waits for the name server before it uses the peer's previous address.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// The other end of an outgoing link.
+pub struct Target {
+    /// The node.
+    pub node: NodeId,
+    /// The index of its shard.
+    pub shard: u8,
+    /// The node's `host:port`.
+    pub address: String,
+}
+
 /// An NBD client that has completed `NBD_OPT_STARTTLS` with a user's certificate.
 pub struct NbdClient {
     /// The connection.
@@ -45,64 +58,82 @@ pub struct NbdClient {
     pub prelude: StartTls,
 }
 
-/// The handle of the thread, which ends when the handle is dropped.
+/// A handle of the threads, which end when the last clone is dropped.
+#[derive(Clone)]
 pub struct Handshaker {
     shared: Arc<Shared>,
     runtime: Handle,
+    ports: Arc<Mutex<Ports>>,
+    _stop: Arc<oneshot::Sender<()>>,
+}
+
+struct Ports {
+    /// The tasks that accept connections.
     listeners: Vec<AbortHandle>,
     /// The NBD port, until [`Handshaker::admit_clients`].
-    nbd_port: Option<Port>,
-    _stop: oneshot::Sender<()>,
+    nbd: Option<Port>,
 }
 
 struct Shared {
     tls: Tls,
     encrypt_links: bool,
-    shard: Sender<ToShard>,
+    shards: Group,
+    /// The ALPN names that the data port accepts.
+    protocols: Vec<Vec<u8>>,
     failures: Failures,
     resolver: Resolver,
     /// The nodes that may probe this one, with the ids of their keys.
     members: watch::Sender<BTreeMap<NodeId, u128>>,
 }
 
+/// Returns the ALPN name that selects a shard.
+fn shard_protocol(shard: u8) -> Option<Vec<u8>> {
+    (shard > 0).then(|| format!("blockd-shard/{shard}").into_bytes())
+}
+
 impl Handshaker {
-    /// Starts the thread, which sends its results to `shard`. A link is encrypted unless `encrypt_links` is false at
-    /// both of its ends.
+    /// Starts one thread for each of the `shards`, to which the connections go. A link is encrypted unless
+    /// `encrypt_links` is false at both of its ends.
     ///
     /// # Errors
-    /// Fails if the thread cannot be started or a listener cannot be registered.
+    /// Fails if a thread cannot be started or a listener cannot be registered.
     pub fn start(
         tls: Tls,
         encrypt_links: bool,
         data_port: TcpListener,
         nbd_port: Option<TcpListener>,
-        shard: Sender<ToShard>,
+        shards: impl Into<Group>,
     ) -> io::Result<Handshaker> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let shards = shards.into();
+        let count = shards.count();
+        // Sessions wait only briefly for a lost link, and the number of links grows with the shards.
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        let runtime = builder.worker_threads(count.into()).thread_name("handshake").enable_all().build()?;
         let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
         let shared = Arc::new(Shared {
             tls,
             encrypt_links,
-            shard,
+            shards,
+            protocols: (0..count).filter_map(shard_protocol).chain([probe::PROTOCOL.into()]).collect(),
             failures: Failures::default(),
             resolver: Resolver::default(),
             members: watch::Sender::default(),
         });
-        let port = |name, listener| {
+        let port = |name, listener, shards| {
             let _context = handle.enter();
-            Port::new(name, listener, shared.failures.clone())
+            Port::new(name, listener, shards, shared.failures.clone())
         };
-        let (data_port, nbd_port) = (port("data", data_port)?, nbd_port.map(|l| port("nbd", l)).transpose()?);
+        let (data, nbd) = (port("data", data_port, count)?, nbd_port.map(|l| port("nbd", l, 1)).transpose()?);
         let acceptor = shared.clone();
-        let peers = handle.spawn(data_port.serve(move |socket| acceptor.clone().accept_peer(socket)));
+        let peers = handle.spawn(data.serve(move |socket| acceptor.clone().accept_peer(socket)));
+        // Dropping the runtime waits for its name lookups, so a thread of its own does that.
         std::thread::Builder::new().name("handshake".into()).spawn(move || runtime.block_on(stopped))?;
-        Ok(Handshaker {
-            shared,
-            runtime: handle,
-            listeners: vec![peers.abort_handle()],
-            nbd_port,
-            _stop: stop,
-        })
+        let ports = Arc::new(Mutex::new(Ports { listeners: vec![peers.abort_handle()], nbd }));
+        Ok(Handshaker { shared, runtime: handle, ports, _stop: Arc::new(stop) })
+    }
+
+    fn ports(&self) -> MutexGuard<'_, Ports> {
+        self.ports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets the nodes whose probes are served, with the ids of their keys.
@@ -111,28 +142,30 @@ impl Handshaker {
     }
 
     /// Starts to accept NBD clients. Until then they wait in the kernel's backlog.
-    pub fn admit_clients(&mut self) {
-        if let Some(port) = self.nbd_port.take() {
+    pub fn admit_clients(&self) {
+        let mut ports = self.ports();
+        if let Some(port) = ports.nbd.take() {
             let shared = self.shared.clone();
             let task = self.runtime.spawn(port.serve(move |socket| shared.clone().accept_client(socket)));
-            self.listeners.push(task.abort_handle());
+            ports.listeners.push(task.abort_handle());
         }
     }
 
     /// Closes the ports, and the incoming connections that are not established yet.
-    pub fn stop_listening(&mut self) {
-        self.nbd_port = None;
-        self.listeners.drain(..).for_each(|task| task.abort());
+    pub fn stop_listening(&self) {
+        let mut ports = self.ports();
+        ports.nbd = None;
+        ports.listeners.drain(..).for_each(|task| task.abort());
     }
 
-    /// Connects to `node` at `address`, a `host:port`. [`ToShard::Dialled`] follows unless the task is aborted, which
-    /// is also the only timeout.
-    pub(super) fn dial(&self, link: LinkId, node: NodeId, address: String) -> AbortHandle {
-        let shared = self.shared.clone();
+    /// Connects the local shard `from` to `target`. [`ToShard::Dialled`] follows unless the task is aborted, which is
+    /// also the only timeout.
+    pub(super) fn dial(&self, from: u8, link: LinkId, target: Target) -> AbortHandle {
+        let (shared, Target { node, shard, address }) = (self.shared.clone(), target);
         let task = self.runtime.spawn(async move {
             let socket = match shared.clone().connect(&address).await {
                 Ok(socket) => {
-                    let result = shared.connect_peer(socket, node).await;
+                    let result = shared.connect_peer(socket, node, shard).await;
                     result.inspect_err(|error| shared.failures.record("data", &address, error)).ok()
                 }
                 // The system's errors mean that the node is down, which is reported elsewhere.
@@ -145,7 +178,7 @@ impl Handshaker {
                     None
                 }
             };
-            shared.shard.send(ToShard::Dialled { link, socket });
+            shared.shards.get(from).send(ToShard::Dialled { link, socket });
         });
         task.abort_handle()
     }
@@ -172,9 +205,13 @@ impl Shared {
         TcpStream::connect(resolved).await
     }
 
-    async fn connect_peer(&self, mut socket: TcpStream, node: NodeId) -> io::Result<Socket> {
+    async fn connect_peer(&self, mut socket: TcpStream, node: NodeId, shard: u8) -> io::Result<Socket> {
         socket.set_nodelay(true)?;
-        let (session, certificate) = Session::connect(&self.tls, &mut socket, None).await?;
+        let protocol = shard_protocol(shard);
+        let (session, certificate) = Session::connect(&self.tls, &mut socket, protocol.as_deref()).await?;
+        if session.protocol() != protocol.as_deref() {
+            return Err(io::Error::other(format!("the peer has no shard {shard}")));
+        }
         match self.subject(&certificate)? {
             Subject::Node(found) if found == node => {
                 let session = self.agree_on_encryption(&mut socket, session).await?;
@@ -185,7 +222,7 @@ impl Shared {
     }
 
     async fn accept_peer(self: Arc<Self>, mut socket: Connection) -> io::Result<()> {
-        let (session, certificate) = Session::accept(&self.tls, &mut socket, Some(probe::PROTOCOL)).await?;
+        let (session, certificate) = Session::accept(&self.tls, &mut socket, &self.protocols).await?;
         let peer = match self.subject(&certificate)? {
             Subject::Node(node) => node,
             other => return Err(wrong_certificate(&other, "a node")),
@@ -197,9 +234,12 @@ impl Shared {
             probe::serve(session, &mut socket.into_tcp()).await;
             return Ok(());
         }
+        let shard =
+            (0..self.shards.count()).find(|shard| shard_protocol(*shard).as_deref() == session.protocol());
+        let shard = shard.ok_or_else(|| io::Error::other("the peer has asked for an unknown shard"))?;
         let session = self.agree_on_encryption(&mut socket, session).await?;
         let socket = hand_over(socket.into_tcp(), session, &certificate)?;
-        self.shard.send(ToShard::Accepted { peer, socket });
+        self.shards.get(shard).send(ToShard::Accepted { peer, socket });
         Ok(())
     }
 
@@ -217,7 +257,7 @@ impl Shared {
 
     async fn accept_client(self: Arc<Self>, mut socket: Connection) -> io::Result<()> {
         let prelude = await_starttls(&mut socket).await?;
-        let (session, certificate) = Session::accept(&self.tls, &mut socket, None).await?;
+        let (session, certificate) = Session::accept(&self.tls, &mut socket, &[]).await?;
         let name = match self.subject(&certificate)? {
             Subject::User(name) => name,
             other => return Err(wrong_certificate(&other, "a user")),
@@ -226,7 +266,7 @@ impl Shared {
         sys::enable_keepalive(&socket)?;
         let client = ClientId::User { name, address: socket.peer_addr()?.ip().to_canonical() };
         let socket = hand_over(socket, Some(session), &certificate)?;
-        self.shard.send(ToShard::NbdClient(NbdClient { socket, client, prelude }));
+        self.shards.get(0).send(ToShard::NbdClient(NbdClient { socket, client, prelude }));
         Ok(())
     }
 
@@ -264,5 +304,5 @@ fn wrong_certificate(found: &Subject, expected: &str) -> io::Error {
 fn hand_over(socket: TcpStream, tls: Option<Box<Session>>, peer: &Certificate) -> io::Result<Socket> {
     let socket = socket.into_std()?;
     socket.set_nonblocking(false)?;
-    Ok(Socket { fd: socket.into(), tls, key: Some(peer.key_id()) })
+    Ok(Socket { fd: socket.into(), tls: tls.map(|session| session.into_records()), key: Some(peer.key_id()) })
 }

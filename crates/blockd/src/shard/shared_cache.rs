@@ -4,16 +4,17 @@ use super::mailbox::Sender;
 use crate::control::ToShard;
 use api::v1;
 use rediscache::Redis;
+use std::sync::Arc;
 
 #[derive(Default)]
 pub(super) struct SharedCache {
-    redis: Option<Redis>,
+    redis: Option<Arc<Redis>>,
     /// The errors of the clients that were replaced.
     earlier_errors: u64,
 }
 
 impl SharedCache {
-    pub fn replace(&mut self, redis: Option<Redis>) {
+    pub fn replace(&mut self, redis: Option<Arc<Redis>>) {
         *self = SharedCache { earlier_errors: self.errors(), redis };
     }
 
@@ -39,6 +40,6 @@ impl SharedCache {
     }
 
     fn errors(&self) -> u64 {
-        self.earlier_errors + self.redis.as_ref().map_or(0, Redis::errors)
+        self.earlier_errors + self.redis.as_deref().map_or(0, Redis::errors)
     }
 }

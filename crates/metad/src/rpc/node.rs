@@ -99,6 +99,7 @@ fn register_response(
         cluster: cluster.0.to_be_bytes().to_vec(),
         metad,
         process: state.nodes().get(&node).map_or(0, |row| row.process.0),
+        feature_level: state.level().0.into(),
         drives: drives
             .map(|(id, drive)| RegisterDrive {
                 drive: id.0,

@@ -33,11 +33,21 @@ pub enum State {
     },
     /// The volume could not be opened, for the given reason. The mapping no longer exists.
     Refused(String),
+    /// The mapping no longer exists, and must be opened on the shard with this index.
+    OtherShard(u8),
+}
+
+impl State {
+    fn after(refusal: Refusal, moves: u8) -> State {
+        refusal.next_shard(moves).map_or(State::Refused(refusal.message), State::OtherShard)
+    }
 }
 
 struct Mapping {
     export: ExportId,
     state: watch::Sender<State>,
+    /// The number of times that the mapping has moved to another shard.
+    moves: u8,
 }
 
 /// All mappings of a shard, by the id that `blockd-map` has chosen.
@@ -49,19 +59,19 @@ pub struct Mappings {
 }
 
 impl Mappings {
-    /// Opens a mapping unless it is open already, and returns a receiver of its state.
-    pub fn open(&mut self, cx: &mut Context, id: u64, volume: String) -> watch::Receiver<State> {
+    /// Opens a mapping unless it is open already, and returns a receiver of its state. It has moved `moves` times.
+    pub fn open(&mut self, cx: &mut Context, id: u64, volume: String, moves: u8) -> watch::Receiver<State> {
         if let Some(mapping) = self.open.get(&id) {
             return mapping.state.subscribe();
         }
-        let client = ClientId::Mapping { boot: cx.hub.records.boot().into(), id };
-        match cx.hub.open((Protocol::Mapping, id), Key { client, volume }) {
+        let key = Key { client: ClientId::Mapping { boot: cx.hub.records.boot().into(), id }, volume };
+        match cx.hub.check_shard(&key, moves).and_then(|()| cx.hub.open((Protocol::Mapping, id), key)) {
             Ok(export) => {
                 let (state, receiver) = watch::channel(State::Opening);
-                self.open.insert(id, Mapping { export, state });
+                self.open.insert(id, Mapping { export, state, moves });
                 receiver
             }
-            Err(refusal) => watch::channel(State::Refused(refusal.message)).1,
+            Err(refusal) => watch::channel(State::after(refusal, moves)).1,
         }
     }
 
@@ -140,7 +150,7 @@ impl FrontEnd for Mappings {
             Err(refusal) => self
                 .open
                 .remove(&id)
-                .map(|mapping| mapping.state.send_replace(State::Refused(refusal.message))),
+                .map(|mapping| mapping.state.send_replace(State::after(refusal, mapping.moves))),
         };
     }
 

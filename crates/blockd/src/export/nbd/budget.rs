@@ -5,8 +5,8 @@
 //! are limited per event loop iteration and per [`LookupKey`]. The excess is deferred and served round-robin,
 //! first across keys and then across a key's connections.
 //!
-//! **Partial writes.** The buffer for a write is allocated when its header arrives. If such buffers exceed a
-//! node-wide limit, the connections that have been silent for longest are closed.
+//! **Partial writes.** The buffer for a write is allocated when its header arrives. If such buffers exceed the
+//! shard's limit, the connections that have been silent for longest are closed.
 
 use super::{ConnId, Nbd};
 use crate::export::Context;
@@ -29,7 +29,7 @@ const LOOKUP_STALL_TIMEOUT: Span = Span::millis(500);
 /// the export is read-only. A branch's writable export thus has one budget, and its snapshots share another.
 pub(super) type LookupKey = (BranchId, bool);
 
-/// Node-wide accounting of lookups and partial writes.
+/// A shard's accounting of lookups and partial writes.
 #[derive(Default)]
 pub(super) struct Budget {
     /// Lookups started in the current iteration.
@@ -154,7 +154,7 @@ impl Nbd {
         None
     }
 
-    /// Updates the memory that a connection holds for a partial write, and enforces the node-wide limit.
+    /// Updates the memory that a connection holds for a partial write, and enforces the shard's limit.
     ///
     /// Closing the connection that has been silent for longest removes stalled clients before merely slow
     /// ones.

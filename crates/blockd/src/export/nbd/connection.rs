@@ -3,6 +3,7 @@
 //! The connection receives only while the protocol machine accepts input, which gives the client backpressure
 //! through the socket.
 
+use super::transfer::Route;
 use crate::clients::ClientId;
 use crate::net::Stream;
 use crate::ring::{Outgoing, Ring};
@@ -10,11 +11,18 @@ use crate::shard::Tag;
 use nbd::{Piece, Server};
 use proto::access::Grant;
 use proto::{BranchId, ExportId, PageBuf, Payload, Time};
+use std::os::fd::OwnedFd;
 use std::sync::OnceLock;
 
 /// Approximate limit of one send, in bytes. Further output stays in the protocol machine, where it counts
 /// against the client's credit.
 const SEND_MAX: usize = 4 << 20;
+
+/// If this many bytes of a write are missing, they are received straight into the write's buffer. For fewer, the copy
+/// costs less than a receive that cannot take the following requests too.
+const DIRECT_RECEIVE_MIN: usize = 128 << 10;
+/// The limit of such a receive in bytes, so that the progress of a slow client stays visible.
+const DIRECT_RECEIVE_MAX: usize = 1 << 20;
 
 pub(super) struct Connection {
     pub server: Server,
@@ -24,6 +32,7 @@ pub(super) struct Connection {
     pub grant: Option<Grant>,
     /// The export that the client has opened or is opening. Exports are not shared between connections.
     pub export: Option<ExportId>,
+    pub route: Route,
     /// Whether a poll for hang-up has been submitted.
     hang_up_polled: bool,
     /// The branches of the changed-block contexts that were offered to the client.
@@ -52,6 +61,7 @@ impl Connection {
             stream,
             grant: None,
             export: None,
+            route: Route::default(),
             hang_up_polled: false,
             context_branches: Vec::new(),
             dirty: false,
@@ -69,6 +79,19 @@ impl Connection {
         self.stream.key()
     }
 
+    /// Takes the socket out of the ring, so that the connection can move to another shard. Returns `None` while a send
+    /// or receive is in flight.
+    pub fn leave(&mut self, ring: &mut Ring<Tag>) -> std::io::Result<Option<OwnedFd>> {
+        let is_busy = self.stream.is_sending() || self.stream.is_receiving();
+        (!is_busy).then(|| ring.take(self.stream.fd())).transpose()
+    }
+
+    /// Continues on another shard, with the socket from [`Connection::leave`].
+    pub fn arrive(&mut self, ring: &mut Ring<Tag>, socket: OwnedFd) {
+        self.stream.move_to(ring, socket);
+        (self.hang_up_polled, self.dirty) = (false, false);
+    }
+
     /// Closes the socket. `tag` is that of a send.
     pub fn close(self, ring: &mut Ring<Tag>, tag: Tag) {
         self.stream.close(ring, tag);
@@ -77,6 +100,12 @@ impl Connection {
     /// Stores the first `len` bytes of `buf` as unconsumed input.
     pub fn received(&mut self, buf: Vec<u8>, len: usize) {
         self.stream.received(buf, len);
+    }
+
+    /// Returns the buffer of a write to the protocol machine, with `len` more bytes in it.
+    pub fn received_pages(&mut self, pages: PageBuf, len: usize) {
+        self.stream.received_pages();
+        self.server.return_payload(pages, len);
     }
 
     /// Passes unconsumed input to the protocol machine. Returns true if it consumed any.
@@ -90,7 +119,12 @@ impl Connection {
     /// Starts a receive if the protocol machine wants more input. Otherwise polls for hang-up, so that the
     /// queued requests of a disconnected client are dropped even though nothing reads its socket.
     pub fn receive(&mut self, ring: &mut Ring<Tag>, tag: Tag) {
-        if !self.stream.has_input() && self.server.wants_input() {
+        if self.stream.can_receive_pages()
+            && let Some((pages, missing)) = self.server.lend_payload(DIRECT_RECEIVE_MIN)
+        {
+            let range = missing.start..missing.end.min(missing.start + DIRECT_RECEIVE_MAX);
+            self.stream.receive_pages(ring, pages, range, tag);
+        } else if !self.stream.has_input() && self.server.wants_input() {
             self.stream.receive(ring, tag);
         } else if !self.hang_up_polled {
             self.hang_up_polled = true;

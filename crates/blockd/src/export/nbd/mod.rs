@@ -14,6 +14,7 @@ mod budget;
 mod connection;
 mod convert;
 mod replies;
+mod transfer;
 
 use super::hub::Refusal;
 use super::{Context, FrontEnd, Protocol, Requester};
@@ -33,6 +34,8 @@ use replies::Replies;
 use std::collections::VecDeque;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use volume::{GuestError, GuestReply};
 
 /// Identifies an NBD connection. Ids are never reused.
@@ -50,7 +53,17 @@ pub(super) struct Request {
     remote: bool,
 }
 
-/// Limits on the resources that NBD clients may use.
+/// The numbers of local and of remote connections on all shards. Clones share them.
+#[derive(Clone, Default)]
+pub(super) struct ConnectionCounts(Arc<[AtomicUsize; 2]>);
+
+impl ConnectionCounts {
+    fn of(&self, remote: bool) -> &AtomicUsize {
+        &self.0[usize::from(remote)]
+    }
+}
+
+/// Limits on the resources that NBD clients may use. Those on memory apply to one shard, and the others to the node.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Maximum number of simultaneous connections on the Unix socket.
@@ -68,6 +81,20 @@ pub struct Limits {
     /// Maximum total bytes of reads in progress and of unsent replies. It applies to local and to remote clients
     /// separately.
     pub reply_bytes: usize,
+}
+
+impl Limits {
+    /// Divides the memory among `shards` shards. Each gets at least a quarter, because the load may be uneven and a single
+    /// request can have 32 MiB.
+    #[must_use]
+    pub fn divided_among(self, shards: u8) -> Limits {
+        let parts = usize::from(shards.clamp(1, 4));
+        Limits {
+            partial_write_bytes: self.partial_write_bytes / parts,
+            reply_bytes: self.reply_bytes / parts,
+            ..self
+        }
+    }
 }
 
 impl Default for Limits {
@@ -122,6 +149,9 @@ pub struct Nbd {
     /// Number of connections that were rejected or dropped because of a limit.
     pub rejected: u64,
     connections: Map<ConnId, Connection>,
+    pub(super) counts: ConnectionCounts,
+    /// The connections that must move, each with the index of its next shard.
+    leaving: Vec<(ConnId, u8)>,
     /// Connections that may have output to send in this iteration.
     dirty: Vec<ConnId>,
     /// Scratch list of `flush`, kept to avoid allocation.
@@ -220,7 +250,7 @@ impl Nbd {
         // use. Remote clients leave half of them to local ones.
         let taken = u64::try_from(socket.fd().as_raw_fd()).expect("descriptors are not negative");
         let available = descriptors.saturating_sub(reserved_descriptors) / if remote { 2 } else { 1 };
-        let count = self.connections.values().filter(|conn| conn.client.is_remote() == remote).count();
+        let count = self.counts.of(remote).load(Ordering::Relaxed);
         match remote {
             false if count >= connections => Some("the connection limit (nbd_clients) is reached"),
             true if count >= tcp_connections => Some("the connection limit (nbd_tcp_clients) is reached"),
@@ -261,6 +291,7 @@ impl Nbd {
         }
         let id = ConnId(self.next_connection);
         self.next_connection += 1;
+        self.counts.of(client.is_remote()).fetch_add(1, Ordering::Relaxed);
         let mut conn = Connection::new(Stream::new(cx.ring, socket), server, client);
         if cx.hub.draining {
             conn.server.drain();
@@ -281,6 +312,21 @@ impl Nbd {
             }
             _ => self.drop_connection(cx, id),
         }
+    }
+
+    /// Like [`Nbd::received`], for a receive into the buffer of a write.
+    pub fn received_pages(
+        &mut self,
+        cx: &mut Context,
+        id: ConnId,
+        result: Result<usize, Errno>,
+        pages: proto::PageBuf,
+    ) {
+        let Some(conn) = self.connections.get_mut(&id) else { return };
+        let Ok(len @ 1..) = result else { return self.drop_connection(cx, id) };
+        conn.last_received = self.now;
+        conn.received_pages(pages, len);
+        self.pump(cx, id);
     }
 
     /// Handles a hang-up that a poll has detected.
@@ -349,8 +395,7 @@ impl Nbd {
             Query::List => {
                 cx.hub.to_control.push(ToControl::Volumes { query: VolumeQuery::List(id), name: None })
             }
-            Query::Export { name, open: true } => self.open_export(cx, id, name),
-            Query::Export { name, open: false } => self.describe_export(cx, id, name),
+            Query::Export { name, open } => self.select_export(cx, id, name, open),
             Query::Contexts { name, since } => self.negotiate_contexts(cx, id, name, since),
             Query::Request { id: request, op } => {
                 let op = self.admit(cx, id, request, op).and_then(|op| self.admit_read(id, request, op));
@@ -434,12 +479,19 @@ impl Nbd {
         self.answer_contexts(id, response);
     }
 
-    /// Handles `NBD_OPT_GO` by asking the state machine to open an export.
-    fn open_export(&mut self, cx: &mut Context, id: ConnId, name: String) {
+    /// Handles `NBD_OPT_INFO`, or with `open`, `NBD_OPT_GO` by asking the state machine to open an export.
+    fn select_export(&mut self, cx: &mut Context, id: ConnId, name: String, open: bool) {
         let Some(conn) = self.connections.get_mut(&id) else { return };
-        match cx.hub.open((Protocol::Nbd, id.0), Key { client: conn.client.clone(), volume: name }) {
+        (conn.route.name, conn.route.open) = (name.clone(), open);
+        let key = Key { client: conn.client.clone(), volume: name };
+        let opened = match cx.hub.check_shard(&key, conn.route.moves) {
+            Ok(()) if !open => return self.describe_export(cx, id, key.volume),
+            Ok(()) => cx.hub.open((Protocol::Nbd, id.0), key),
+            Err(refusal) => Err(refusal),
+        };
+        match opened {
             Ok(export) => conn.export = Some(export),
-            Err(refusal) => self.reply_export(id, Err(convert::refused(refusal))),
+            Err(refusal) => self.move_or_refuse(id, refusal),
         }
     }
 
@@ -450,6 +502,7 @@ impl Nbd {
                 Ok(export) => export.read_only |= conn.grant.as_ref().is_some_and(|grant| grant.read_only),
                 Err(_) => conn.export = None,
             }
+            conn.route.moves = 0;
             conn.server.respond_export(response);
             conn.resume = true;
             self.mark_dirty(id);
@@ -532,11 +585,13 @@ impl Nbd {
         }
         self.unblocked = unblocked;
         self.start_deferred_reads(cx);
+        self.send_leaving(cx);
         progressed
     }
 
     fn drop_connection(&mut self, cx: &mut Context, id: ConnId) {
         let Some(conn) = self.connections.remove(&id) else { return };
+        self.counts.of(conn.client.is_remote()).fetch_sub(1, Ordering::Relaxed);
         self.release(id, conn.partial_write_bytes);
         self.replies.forget(id);
         let (export, deliberate) = (conn.export, conn.server.received_disconnect());
@@ -576,12 +631,14 @@ impl FrontEnd for Nbd {
     }
 
     fn opened(&mut self, cx: &mut Context, client: u64, result: Result<Disk, Refusal>) {
-        if let Ok(disk) = &result {
-            self.audit_open(cx, ConnId(client), disk.read_only);
+        match result {
+            Ok(Disk { size, read_only, .. }) => {
+                self.audit_open(cx, ConnId(client), read_only);
+                let export = nbd::Export { size, read_only, description: String::new() };
+                self.reply_export(ConnId(client), Ok(export));
+            }
+            Err(refusal) => self.move_or_refuse(ConnId(client), refusal),
         }
-        let describe =
-            |Disk { size, read_only, .. }| nbd::Export { size, read_only, description: String::new() };
-        self.reply_export(ConnId(client), result.map(describe).map_err(convert::refused));
     }
 
     fn resized(&mut self, client: u64, size: u64) {

@@ -1,6 +1,6 @@
 //! Enforces the volumes' limits on IOPS and throughput, by holding requests back before the state machine sees them.
 //!
-//! Each limited volume has two token buckets, which all its clients on this node share, including the readers of its
+//! Each limited volume has two token buckets, which all its clients on this shard share, including the readers of its
 //! snapshots. A request starts as soon as neither bucket is in debt, and is charged afterwards. A request of any size
 //! therefore passes, and the following ones wait until it is paid for.
 //!

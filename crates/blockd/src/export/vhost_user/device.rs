@@ -1,6 +1,7 @@
 //! One vhost-user-blk device on the shard: its export, its queues and their notifications.
 
 use crate::clients::{Disk, Key};
+use crate::export::hub::Refusal;
 use crate::export::{Context, Protocol, Requester};
 use crate::ring::Fd;
 use crate::shard::Tag;
@@ -8,7 +9,9 @@ use proto::{ExportId, Span, Time};
 use rustix::net::SendFlags;
 use std::fs::File;
 use std::io::Write;
+use std::net::Shutdown;
 use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use tokio::sync::oneshot;
 use virtio::{Fault, Inflight, Layout, Memory, Next, Queue};
 use volume::{GuestError, GuestReply};
@@ -79,10 +82,12 @@ impl Slot {
 
 pub(super) struct Device {
     id: u64,
+    /// The connection of the hypervisor, which another thread serves.
+    socket: UnixStream,
     key: Key,
     volume: Volume,
     /// Set while the hypervisor's handshake waits for the volume.
-    opened: Option<oneshot::Sender<Result<(), String>>>,
+    opened: Option<oneshot::Sender<Result<(), Refusal>>>,
     disk: virtio::Disk,
     memory: Memory,
     slots: Vec<Slot>,
@@ -108,12 +113,14 @@ impl Device {
     pub fn open(
         cx: &mut Context,
         id: u64,
+        socket: UnixStream,
         key: Key,
         disk: virtio::Disk,
-        opened: oneshot::Sender<Result<(), String>>,
+        opened: oneshot::Sender<Result<(), Refusal>>,
     ) -> Device {
         let mut device = Device {
             id,
+            socket,
             key,
             volume: Volume::Closed { retry_at: Time::ZERO },
             opened: Some(opened),
@@ -144,22 +151,30 @@ impl Device {
         if matches!(self.volume, Volume::Closed { retry_at } if retry_at <= cx.hub.now) {
             match cx.hub.open((Protocol::VhostUser, self.id), self.key.clone()) {
                 Ok(export) => self.volume = Volume::Opening(export),
-                Err(refusal) => self.opened(cx, Err(refusal.message)),
+                Err(refusal) => self.opened(cx, Err(refusal)),
             }
         }
     }
 
-    pub fn opened(&mut self, cx: &Context, result: Result<Disk, String>) {
+    pub fn opened(&mut self, cx: &Context, result: Result<Disk, Refusal>) {
         match (result, self.volume) {
             (Ok(disk), Volume::Opening(export)) => {
                 self.volume = Volume::Open(export);
                 self.describe(disk);
             }
             (Ok(_), _) => unreachable!("only an export that is opening becomes ready"),
-            (Err(message), _) => {
+            (Err(refusal), _) => {
+                // A configured device cannot move. Its hypervisor reconnects instead, as after a restart of blockd.
+                if self.opened.is_none() && refusal.next_shard(0).is_some() {
+                    tracing::warn!(
+                        volume = self.key.volume,
+                        "disconnecting a hypervisor: another shard has the volume"
+                    );
+                    let _ = self.socket.shutdown(Shutdown::Both);
+                }
                 let retry_at = if self.opened.is_some() { Time::NEVER } else { cx.hub.now + RETRY_INTERVAL };
                 self.volume = Volume::Closed { retry_at };
-                self.end_handshake(Err(message));
+                self.end_handshake(Err(refusal));
             }
         }
     }
@@ -170,7 +185,7 @@ impl Device {
         self.end_handshake(Ok(()));
     }
 
-    fn end_handshake(&mut self, result: Result<(), String>) {
+    fn end_handshake(&mut self, result: Result<(), Refusal>) {
         if let Some(opened) = self.opened.take() {
             let _ = opened.send(result);
         }

@@ -49,21 +49,25 @@ pub struct VhostUser {
 
 impl VhostUser {
     /// Creates a device for the hypervisor at the other end of `socket`, and returns its number. `opened` receives the
-    /// result once the device's size is known.
+    /// result once the device's size is known. The hypervisor has tried `moves` other shards.
     fn connect(
         &mut self,
         cx: &mut Context,
-        socket: &UnixStream,
-        options: Options,
-        opened: oneshot::Sender<Result<(), String>>,
-    ) -> Result<u64, String> {
-        let client = ClientId::of_unix_peer(socket, cx.hub.records.boot());
-        let client = client.map_err(|error| format!("cannot identify the hypervisor: {error}"))?;
+        socket: UnixStream,
+        Options { volume, serial, read_only }: Options,
+        moves: u8,
+        opened: oneshot::Sender<Result<(), Refusal>>,
+    ) -> Result<u64, Refusal> {
+        let client = ClientId::of_unix_peer(&socket, cx.hub.records.boot());
+        let key = Key {
+            client: client.map_err(|error| format!("cannot identify the hypervisor: {error}"))?,
+            volume,
+        };
+        cx.hub.check_shard(&key, moves)?;
         let id = self.next_device;
         self.next_device += 1;
-        let Options { volume, serial, read_only } = options;
         let disk = virtio::Disk { serial, read_only, ..virtio::Disk::default() };
-        self.devices.insert(id, Device::open(cx, id, Key { client, volume }, disk, opened));
+        self.devices.insert(id, Device::open(cx, id, socket, key, disk, opened));
         self.activate(id);
         Ok(id)
     }
@@ -148,7 +152,7 @@ impl VhostUser {
 impl FrontEnd for VhostUser {
     fn opened(&mut self, cx: &mut Context, client: u64, result: Result<Disk, Refusal>) {
         if let Some(device) = self.activate(client) {
-            device.opened(cx, result.map_err(|refusal| refusal.message));
+            device.opened(cx, result);
         }
     }
 
@@ -166,7 +170,7 @@ impl FrontEnd for VhostUser {
 
     fn closed(&mut self, cx: &mut Context, client: u64) {
         if let Some(device) = self.activate(client) {
-            device.opened(cx, Err("this node stopped serving the volume".into()));
+            device.opened(cx, Err(String::from("this node stopped serving the volume").into()));
         }
     }
 }

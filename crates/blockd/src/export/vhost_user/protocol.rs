@@ -2,7 +2,9 @@
 
 use super::Options;
 use super::device::Device;
+use crate::export::hub::Refusal;
 use crate::export::{Context, Handle};
+use crate::shard::group::Group;
 use rustix::fs::{MemfdFlags, SealFlags};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use std::collections::BTreeMap;
@@ -33,34 +35,60 @@ const CLOSED: Error = Error::InvalidOperation("the device was detached");
 ///
 /// # Errors
 /// Returns a message for the user if the volume cannot be opened, or if the hypervisor violates the protocol.
-pub fn serve(socket: &UnixStream, options: Options, shard: &Handle) -> std::result::Result<(), String> {
-    let duplicate = || socket.try_clone().map_err(|error| format!("cannot duplicate the socket: {error}"));
-    let (peer, for_handler, (report, opened)) = (duplicate()?, duplicate()?, oneshot::channel());
-    let connect = shard.call(move |exports, ring| {
-        let (devices, mut cx) = exports.vhost_user(ring);
-        devices.connect(&mut cx, &peer, options, report)
-    });
-    let device = connect.blocking_recv().map_err(|_| CLOSED.to_string())??;
-    let connection = Arc::new(Mutex::new(Connection::new(shard.clone(), device)));
-    let result = opened.blocking_recv().unwrap_or_else(|_| Err(CLOSED.to_string())).and_then(|()| {
-        let handler = BackendReqHandler::from_stream(for_handler, connection.clone());
-        match handle_requests(socket, handler, &connection) {
-            Error::Disconnected | Error::SocketBroken(_) => Ok(()),
-            error => Err(format!("the vhost-user connection has failed: {error}")),
+pub fn serve(socket: &UnixStream, options: &Options, shards: &Group) -> std::result::Result<(), String> {
+    let for_handler = duplicate(socket)?;
+    let (mut index, mut moves) = (0, 0);
+    let (shard, device) = loop {
+        let shard = Handle(shards.get(index).clone());
+        match open_device(socket, options.clone(), &shard, moves) {
+            Ok(device) => break (shard, device),
+            Err(refusal) => (index, moves) = (refusal.next_shard(moves).ok_or(refusal.message)?, moves + 1),
         }
-    });
+    };
+    let connection = Arc::new(Mutex::new(Connection::new(shard.clone(), device)));
+    let handler = BackendReqHandler::from_stream(for_handler, connection.clone());
+    let result = match handle_requests(socket, handler, &connection) {
+        Error::Disconnected | Error::SocketBroken(_) => Ok(()),
+        error => Err(format!("the vhost-user connection has failed: {error}")),
+    };
     // The protocol has no message for closing. A hypervisor that removes a disk stops its queues before it disconnects,
     // and one that has lost its connection does not.
     let connection = connection.lock().unwrap_or_else(PoisonError::into_inner);
     let deliberate = result.is_ok() && connection.queues.values().all(|queue| !queue.is_started);
+    // Unmapping the memory of a guest that has exited frees all of it, which is too slow for the shard. This thread
+    // therefore keeps the last reference.
+    close_device(&shard, device, deliberate);
+    result
+}
+
+fn duplicate(socket: &UnixStream) -> std::result::Result<UnixStream, String> {
+    socket.try_clone().map_err(|error| format!("cannot duplicate the socket: {error}"))
+}
+
+/// Creates a device on `shard`, and returns its number once its size is known.
+fn open_device(
+    socket: &UnixStream,
+    options: Options,
+    shard: &Handle,
+    moves: u8,
+) -> std::result::Result<u64, Refusal> {
+    let (peer, (report, opened)) = (duplicate(socket)?, oneshot::channel());
+    let connect = shard.call(move |exports, ring| {
+        let (devices, mut cx) = exports.vhost_user(ring);
+        devices.connect(&mut cx, peer, options, moves, report)
+    });
+    let device = connect.blocking_recv().map_err(|_| CLOSED.to_string())??;
+    let result = opened.blocking_recv().unwrap_or_else(|_| Err(CLOSED.to_string().into()));
+    result.map(|()| device).inspect_err(|_| close_device(shard, device, false))
+}
+
+/// Removes a device, and waits until that is done.
+fn close_device(shard: &Handle, device: u64, deliberate: bool) {
     let closed = shard.call(move |exports, ring| {
         let (devices, mut cx) = exports.vhost_user(ring);
         devices.disconnect(&mut cx, device, deliberate);
     });
-    // Unmapping the memory of a guest that has exited frees all of it, which is too slow for the shard. This thread
-    // therefore keeps the last reference.
     let _ = closed.blocking_recv();
-    result
 }
 
 /// Handles messages, and returns the error that ended the connection.

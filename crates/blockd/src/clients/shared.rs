@@ -1,0 +1,92 @@
+//! A shard's access to the records, which all shards of the process share.
+//!
+//! The records are locked when an export opens, closes or changes its session. The calls that the event loop makes in
+//! every iteration take no lock unless this shard has changed something.
+
+use super::{Clients, Disk, Key};
+use proto::Time;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// One shard's handle of the node's [`Clients`]. Clones refer to the same records.
+#[derive(Clone, Debug)]
+pub struct SharedClients {
+    all: Arc<Mutex<Clients>>,
+    boot: String,
+    /// Whether this shard may have changed the records since its last [`SharedClients::begin_save`].
+    has_changed: bool,
+    /// [`Clients::next_wake`] as of that call. A shard that brings it forward also wakes for it.
+    next_wake: Time,
+}
+
+impl From<Clients> for SharedClients {
+    fn from(clients: Clients) -> SharedClients {
+        let (boot, next_wake) = (clients.boot().into(), clients.next_wake());
+        SharedClients { all: Arc::new(Mutex::new(clients)), boot, has_changed: false, next_wake }
+    }
+}
+
+impl Default for SharedClients {
+    fn default() -> SharedClients {
+        Clients::default().into()
+    }
+}
+
+impl SharedClients {
+    fn locked(&self) -> MutexGuard<'_, Clients> {
+        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the records in order to change them. [`SharedClients::begin_save`] must follow in the same iteration.
+    pub fn change(&mut self) -> MutexGuard<'_, Clients> {
+        self.has_changed = true;
+        self.locked()
+    }
+
+    /// See [`Clients::boot`].
+    #[must_use]
+    pub fn boot(&self) -> &str {
+        &self.boot
+    }
+
+    /// See [`Clients::get`].
+    #[must_use]
+    pub fn get(&self, key: &Key) -> Option<Disk> {
+        self.locked().get(key)
+    }
+
+    /// Like [`Clients::get`], but only for a record that [is durable](Clients::is_durable).
+    #[must_use]
+    pub fn get_durable(&self, key: &Key) -> Option<Disk> {
+        let clients = self.locked();
+        clients.get(key).filter(|_| clients.is_durable(key))
+    }
+
+    /// See [`Clients::is_idle`].
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.locked().is_idle()
+    }
+
+    /// Returns when [`SharedClients::maintain`] may next have work, or `Time::NEVER`.
+    #[must_use]
+    pub fn next_wake(&self) -> Time {
+        self.next_wake
+    }
+
+    /// See [`Clients::maintain`].
+    pub fn maintain(&mut self, now: Time) {
+        if self.next_wake <= now {
+            self.change().maintain(now);
+        }
+    }
+
+    /// See [`Clients::begin_save`]. If another shard is saving, that shard saves this one's changes next.
+    pub fn begin_save(&mut self) -> Option<String> {
+        if !std::mem::take(&mut self.has_changed) {
+            return None;
+        }
+        let mut clients = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        self.next_wake = clients.next_wake();
+        clients.begin_save()
+    }
+}
