@@ -18,7 +18,7 @@ pub enum Command {
     /// List the nodes.
     #[command(visible_alias = "ls", after_help = examples!("node list"))]
     List,
-    /// Show a node's state, usage and drives.
+    /// Show a node's state, usage, drives and shards.
     #[command(after_help = examples!("node show n3"))]
     Show {
         /// Name or ID of the node.
@@ -183,7 +183,12 @@ async fn list_nodes(context: &Context) -> Result<Output> {
 }
 
 async fn show(context: &Context, node: String) -> Result<Output> {
-    let node = context.control()?.call(v1::ShowNodeRequest { node }, Rpc::show_node).await?;
+    let control = context.control()?;
+    let node = control.call(v1::ShowNodeRequest { node }, Rpc::show_node).await?;
+    // The shards are only in the node's reports, which an older leader or a lesser role does not provide.
+    let samples = control.call(v1::SampleRequest {}, Rpc::sample).await.map(|sample| sample.nodes);
+    let is_ours = |sample: &v1::NodeSample| sample.node.as_ref().is_some_and(|other| other.id == node.id);
+    let sample = samples.ok().into_iter().flatten().find(is_ours).unwrap_or_default();
     let flapping = node.held_out_ms.map(|ms| {
         let delay = approximate_duration(ms.div_ceil(1000));
         format!(
@@ -201,8 +206,45 @@ async fn show(context: &Context, node: String) -> Result<Output> {
         ("Replicas", node.replicas.to_string()),
         ("Sessions", node.sessions.to_string()),
         ("Drives", drive_ids(&node).join("\n")),
+        ("Shards", shard_count(&sample)),
     ]);
-    Ok(Output::new("node.show/1", to_json(&node), text))
+    let mut json = to_json(&node);
+    json["shards"] = sample.shards.iter().map(shard_json).collect();
+    json["shards_after_restart"] = Some(sample.shards_after_restart).filter(|count| *count > 0).into();
+    let text =
+        if sample.shards.len() > 1 { format!("{text}\n\n{}", shard_table(&sample.shards)) } else { text };
+    Ok(Output::new("node.show/1", json, text))
+}
+
+/// Returns an empty string if the node has not reported its shards.
+fn shard_count(sample: &v1::NodeSample) -> String {
+    match (sample.shards.len(), sample.shards_after_restart as usize) {
+        (0, _) => String::new(),
+        (now, next) if next == now || next == 0 => now.to_string(),
+        (now, next) => format!("{now} ({next} after a restart of blockd)"),
+    }
+}
+
+fn shard_json(shard: &v1::ShardActivity) -> Value {
+    json!({
+        "cpu_cores": shard.cpu_cores, "drives": Value::from_iter(shard.drives.iter().copied().map(drive_id)),
+        "volume_count": shard.volume_count, "volumes": shard.volumes,
+    })
+}
+
+fn shard_table(shards: &[v1::ShardActivity]) -> String {
+    let row = |(index, shard): (usize, &v1::ShardActivity)| {
+        let lines = |lines: Vec<String>| if lines.is_empty() { "-".into() } else { lines.join("\n") };
+        let omitted = (shard.volume_count as usize).saturating_sub(shard.volumes.len());
+        let more = (omitted > 0).then(|| format!("and {omitted} more"));
+        [
+            index.to_string(),
+            format!("{:.0}%", shard.cpu_cores * 100.0),
+            lines(shard.drives.iter().copied().map(drive_id).collect()),
+            lines(shard.volumes.iter().cloned().chain(more).collect()),
+        ]
+    };
+    table(&["SHARD", "CPU", "DRIVES", "OPEN VOLUMES"], shards.iter().enumerate().map(row))
 }
 
 async fn status(context: &Context, local: &admin::LocalNode) -> Result<Output> {

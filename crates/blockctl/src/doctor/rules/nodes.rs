@@ -10,7 +10,8 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
         return;
     }
     let up = evidence.nodes().filter(|node| node.up).count();
-    report.areas.insert(Area::Nodes, format!("{up} of {} up", evidence.nodes().count()));
+    let summary = format!("{up} of {} up{}", evidence.nodes().count(), pending_shards(evidence));
+    report.areas.insert(Area::Nodes, summary);
     report.refine(&["NODE_DOWN", "NODE_FLAPPING", "NODE_MAINTENANCE"], |finding| {
         let Scope::Node(id) = finding.scope else { return finding };
         let Some(node) = evidence.node(id) else { return finding };
@@ -37,6 +38,17 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             report.findings.push(show_log(evidence, finding, name));
         }
     }
+}
+
+/// Returns a clause that names the nodes that would run more shards after a restart, or an empty string.
+fn pending_shards(evidence: &Evidence) -> String {
+    let pending =
+        evidence.sample.nodes.iter().filter(|one| one.shards_after_restart as usize > one.shards.len());
+    let names = Vec::from_iter(pending.filter_map(|one| Some(one.node.as_ref()?.name.as_str())));
+    if names.is_empty() {
+        return String::new();
+    }
+    format!("; a restart of blockd adds shards on {}", names.join(", "))
 }
 
 /// Returns whether the node's release may lack examinations.
