@@ -4,6 +4,7 @@ blockd_node_name: "{{ inventory_hostname }}"
 blockd_node_address: "{{ ansible_host | default(inventory_hostname) }}"
 blockd_node_storage_address: ""
 blockd_node_zone: ""
+blockd_node_shards: ""
 blockd_node_witness: false
 blockd_node_drives: []
 blockd_node_overwrite_serials: []

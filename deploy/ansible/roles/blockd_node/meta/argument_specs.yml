@@ -22,6 +22,10 @@ argument_specs:
         description: Failure domain that contains the node, such as a rack.
         type: str
         default: ""
+      blockd_node_shards:
+        description: Number of threads that serve I/O, from 1 to 16, or C(auto). A running blockd is not restarted.
+        type: raw
+        default: ""
       blockd_node_witness:
         description: Run only metad, as the third vote of a cluster with two data nodes.
         type: bool

@@ -5,6 +5,7 @@
       - inventory_hostname in groups['blockd'] | default([])
       - blockd_node_name is match('[A-Za-z0-9._-]{1,128}$')
       - blockd_node_zone is match('[A-Za-z0-9._-]{0,128}$')
+      - blockd_node_shards | string is match('(|auto|[1-9]|1[0-6])$')
       - blockd_node_address | length > 0
       - blockd_node_drives | reject('match', '/dev/') | list | length == 0
       - not (blockd_node_witness and blockd_node_drives | length > 0)
@@ -77,6 +78,17 @@
         witness: "{{ blockd_node_witness }}"
       # One at a time, so that the order of the inventory decides which hosts become voters.
       throttle: 1
+
+# Joining creates the file, so check mode may not find it.
+- name: Set the number of shards for the next start of blockd
+  ansible.builtin.lineinfile:
+    path: /etc/blockd/blockd.toml
+    regexp: '^shards\s*='
+    line: "shards = {{ blockd_node_shards | to_json if blockd_node_shards == 'auto' else blockd_node_shards }}"
+  when:
+    - blockd_node_shards | string | length > 0
+    - not blockd_node_witness
+    - not ansible_check_mode or (blockd_node_host.member and blockd_node_host.has_node)
 
 - name: Keep the services running
   ansible.builtin.systemd_service:
