@@ -1,6 +1,7 @@
 //! Sets up and controls the cluster's processes: three metads and one blockd per node, each in its node's
 //! network namespace.
 
+use crate::Options;
 use crate::faults::corruption::corrupt;
 use crate::faults::network::{address, command_on};
 use crate::faults::plan::{METADS, Process, TargetState, forgetful, machine};
@@ -32,6 +33,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 /// The timeout of status queries on the nemesis's path, which must not delay the plan.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The stream of random numbers that chooses the numbers of shards.
+const SHARDS_STREAM: u64 = 0x5ad;
 /// The number of log lines reported when a daemon exits unexpectedly.
 const LOG_TAIL_LINES: usize = 6;
 
@@ -222,11 +225,14 @@ pub struct Cluster {
     /// The drives that support power cuts, each with its node's boot count.
     disks: BTreeMap<u32, (Disk, u64)>,
     powered_off: BTreeSet<u32>,
+    /// The highest number of shards, and the source of the number for each start of a blockd.
+    shards: (u8, Rng),
 }
 
 impl Cluster {
     /// Starts the daemons, initializes the cluster and adds one drive per node.
-    pub fn new(binaries: &Path, dir: &Path, nodes: u32) -> Result<Cluster> {
+    pub fn new(binaries: &Path, dir: &Path, options: &Options) -> Result<Cluster> {
+        let nodes = options.nodes;
         let disks = disks(binaries, dir, nodes)?;
         if disks.is_empty() {
             eprintln!("SKIPPED: power cuts are plain kills: {NEEDS}");
@@ -243,6 +249,7 @@ impl Cluster {
             stopped: BTreeSet::new(),
             disks,
             powered_off: BTreeSet::new(),
+            shards: (options.shards, Rng::new(options.seed, SHARDS_STREAM)),
         };
         for n in 1..=METADS {
             let text = format!(
@@ -279,6 +286,15 @@ impl Cluster {
 
     fn start(&mut self, process: Process) -> Result<()> {
         let dir = self.handle.process_dir(process);
+        if let Process::Blockd(_) = process {
+            let (text, (max, rng)) = (std::fs::read_to_string(dir.join("config.toml"))?, &mut self.shards);
+            let others: String =
+                text.split_inclusive('\n').filter(|line| !line.starts_with("shards =")).collect();
+            std::fs::write(
+                dir.join("config.toml"),
+                format!("shards = {}\n{others}", 1 + rng.below((*max).into())),
+            )?;
+        }
         let log = File::options().create(true).append(true).open(dir.join("log"))?;
         let mut c = command_on(process.node());
         c.arg(self.handle.binaries.join(process.program()))

@@ -18,6 +18,7 @@ mod workload;
 
 use anyhow::{Context, Result};
 use clap::Parser;
+use proto::limits::SHARDS_MAX;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -43,6 +44,9 @@ pub struct Options {
     /// Number of nodes
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(4..=50))]
     nodes: u32,
+    /// Highest number of shards per node. Each start of a blockd draws its number from 1 to this
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=i64::from(SHARDS_MAX)))]
+    shards: u8,
     /// Use the programs in this directory instead of building them
     #[arg(long, value_name = "DIR")]
     binaries: Option<PathBuf>,
@@ -115,6 +119,8 @@ fn outside(options: &Options) -> Result<u8> {
         options.seed.to_string(),
         "--nodes".into(),
         options.nodes.to_string(),
+        "--shards".into(),
+        options.shards.to_string(),
         "--binaries".into(),
         binaries.display().to_string(),
         "--out".into(),

@@ -71,7 +71,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<u8> {
     let out = options.out.as_deref().context("--out")?;
     eprintln!("seed {}: {} nodes, faults for {} s", options.seed, options.nodes, options.length_ms() / 1_000);
     let mut network = Network::new(options.nodes)?;
-    let mut cluster = Cluster::new(binaries, dir, options.nodes)?;
+    let mut cluster = Cluster::new(binaries, dir, options)?;
     let test = TestRun::new(options, cluster.handle.clone())?;
     let mut nemesis = Nemesis {
         cluster: &mut cluster,
