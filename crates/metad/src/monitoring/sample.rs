@@ -22,12 +22,22 @@ const SHARED_FOR: Duration = Duration::from_secs(1);
 const COST_FACTOR: u32 = 20;
 /// A sample is not delayed for longer than this, in case it was slow only because the process was paused.
 const SHARED_FOR_MAX: Duration = Duration::from_secs(30);
+/// From this many volumes on, a caller gets the previous sample instead of waiting for a new one.
+const MANY_VOLUMES: u32 = 5_000;
 
 pub(super) struct Cached {
     sample: ClusterSample,
     taken: Instant,
     cost: Duration,
     applied: u64,
+}
+
+impl Cached {
+    /// Returns whether the cluster is so large that even an outdated sample is better than waiting.
+    fn is_worth_reusing(&self) -> bool {
+        let is_large = self.sample.status.as_ref().is_some_and(|status| status.volumes >= MANY_VOLUMES);
+        is_large && self.taken.elapsed() < 2 * SHARED_FOR_MAX
+    }
 }
 
 /// Reads from the leader's service, without confirming the leadership with a quorum.
@@ -61,18 +71,33 @@ impl Observer {
     /// Returns a recent sample.
     pub async fn sample(&self, members: &Members) -> Result<ClusterSample, Status> {
         members.leadership.check()?;
-        let mut latest = self.latest.lock().await;
+        let Some(sample) = self.cached_sample(Cached::is_worth_reusing) else {
+            return self.refresh(members).await;
+        };
+        // The monitoring task asks every few seconds, so the next caller gets the new sample.
+        let members = members.clone();
+        tokio::spawn(async move { members.observer.refresh(&members).await });
+        Ok(sample)
+    }
+
+    fn cached_sample(&self, is_usable: impl Fn(&Cached) -> bool) -> Option<ClusterSample> {
+        locked(&self.latest).as_ref().filter(|cached| is_usable(cached)).map(|cached| cached.sample.clone())
+    }
+
+    /// Takes a sample, unless the latest one is current.
+    async fn refresh(&self, members: &Members) -> Result<ClusterSample, Status> {
+        let _only_one = self.sampling.lock().await;
         let applied = members.leadership.applied();
-        let is_current = |cached: &&Cached| {
+        let is_current = |cached: &Cached| {
             let age = cached.taken.elapsed();
             age < (cached.cost * COST_FACTOR).min(SHARED_FOR_MAX)
                 || (age < SHARED_FOR && cached.applied == applied)
         };
-        if let Some(cached) = latest.as_ref().filter(is_current) {
-            return Ok(cached.sample.clone());
+        if let Some(sample) = self.cached_sample(is_current) {
+            return Ok(sample);
         }
         let (sample, cost) = self.take_sample(members).await?;
-        *latest = Some(Cached { sample: sample.clone(), taken: Instant::now(), cost, applied });
+        *locked(&self.latest) = Some(Cached { sample: sample.clone(), taken: Instant::now(), cost, applied });
         Ok(sample)
     }
 
@@ -89,11 +114,12 @@ impl Observer {
         let AdminResponse::Jobs(jobs) = ask(members, AdminRequest::JobList).await? else {
             return Err(internal("unexpected response from the metadata service"));
         };
-        let (space, growth_per_day) = (self.space(), *locked(&self.growth_per_day));
+        let stored = self.space().by_pool(&members.driver).await.map_err(shutting_down)?;
+        let growth_per_day = *locked(&self.growth_per_day);
         let read = members.driver.read(move |state| {
             let sizes = state.volumes().values().map(|volume| state.branches()[&volume.branch].geometry.size);
             let totals = Totals {
-                stored: space.total(state),
+                stored: stored.map(|pools| pools.into_values().fold(0, u64::saturating_add)),
                 provisioned: sizes.fold(0, u64::saturating_add),
                 full_percent: state.settings().full_percent,
                 growth_per_day,

@@ -92,8 +92,8 @@ pub async fn describe(
     nodes: &[v1::Node],
     drives: &[v1::Drive],
 ) -> Result<Vec<v1::Pool>, Status> {
-    let read = driver.read(move |state| (space.by_pool(state), state.settings().full_percent));
-    let (stored, full_percent) = read.await.map_err(shutting_down)?;
+    let stored = space.by_pool(driver).await.map_err(shutting_down)?;
+    let full_percent = driver.read(|state| state.settings().full_percent).await.map_err(shutting_down)?;
     let describe = |view: PoolView| {
         let own =
             Vec::from_iter(drives.iter().filter(|drive| view.drives.contains(&DriveId(drive.id))).cloned());
