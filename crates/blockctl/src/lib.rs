@@ -19,6 +19,7 @@
 //! | `transfer` | `snapshot diff` and the `export` and `import` commands, which move data over NBD |
 //! | `apply` | `apply` and `config export`: the configuration file and its difference from the cluster |
 //! | `doctor` | the examination of the cluster, its rules and the support bundle |
+//! | `bench` | the benchmark of a scratch volume, and the promises that it checks |
 //! | `catalog` | the explanation of every error code and health code |
 //! | [`dev`] | a development cluster of local processes |
 //! | [`load`] | a load generator that verifies its writes |
@@ -35,6 +36,7 @@ macro_rules! examples {
 
 mod admin;
 mod apply;
+mod bench;
 mod catalog;
 mod change;
 mod commands;

@@ -94,7 +94,7 @@ mod tests {
         let errors = words
             .filter(|word| {
                 word.parse::<u32>()
-                    .is_ok_and(|number| (1001..2000).contains(&number) || (2100..2900).contains(&number))
+                    .is_ok_and(|number| (1001..2000).contains(&number) || (2100..3000).contains(&number))
             })
             .filter(|word| !NOT_ERROR_CODES.contains(word))
             .map(|word| format!("E{word}"));

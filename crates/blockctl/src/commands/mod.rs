@@ -120,6 +120,7 @@ pub enum Command {
     #[command(subcommand, after_help = examples!("token create ann --role admin"))]
     Token(monitoring::token::Command),
     Doctor(crate::doctor::Doctor),
+    Bench(crate::bench::Bench),
     Top(monitoring::top::Top),
     Df(monitoring::df::Df),
     Dashboard(monitoring::dashboard::Dashboard),
@@ -201,6 +202,7 @@ impl Command {
             Command::Token(command) => block_on(command.run(context)),
             Command::Top(args) => block_on(args.run(context)),
             Command::Doctor(args) => args.run(context),
+            Command::Bench(args) => args.run(context),
             Command::Df(args) => block_on(args.run(context)),
             Command::Dashboard(args) => block_on(args.run(context)),
             Command::Webhook(command) => block_on(command.run(context)),

@@ -25,6 +25,8 @@ pub enum Pattern {
     Read,
     /// Sequential writes.
     Write,
+    /// Random writes, each followed by a flush, as in the commits of a database. Each pair counts as one request.
+    Commit,
 }
 
 impl Pattern {
@@ -32,7 +34,7 @@ impl Pattern {
         matches!(self, Pattern::RandRead | Pattern::Read)
     }
     fn is_random(self) -> bool {
-        matches!(self, Pattern::RandRead | Pattern::RandWrite)
+        matches!(self, Pattern::RandRead | Pattern::RandWrite | Pattern::Commit)
     }
 }
 
@@ -124,7 +126,8 @@ pub fn run(uri: &Uri, job: &Job, settings: Settings) -> Result<Measurement, Benc
     rng.fill_bytes(&mut data);
     let start = Instant::now();
     let end = start + job.run_for;
-    let mut sent: BTreeMap<u64, Instant> = BTreeMap::new();
+    // For each request in flight, its start and whether a flush must follow it.
+    let mut sent: BTreeMap<u64, (Instant, bool)> = BTreeMap::new();
     let mut latency = Histogram::default();
     loop {
         let now = Instant::now();
@@ -136,7 +139,7 @@ pub fn run(uri: &Uri, job: &Job, settings: Settings) -> Result<Measurement, Benc
             } else {
                 Command::Write { offset, data: &data, fua: false }
             };
-            sent.insert(client.submit(command), now);
+            sent.insert(client.submit(command), (now, job.pattern == Pattern::Commit));
         }
         if sent.is_empty() {
             break;
@@ -148,8 +151,10 @@ pub fn run(uri: &Uri, job: &Job, settings: Settings) -> Result<Measurement, Benc
         let now = Instant::now();
         while let Some((cookie, result)) = next {
             let _data: Outcome = result.map_err(Error::Request)?;
-            latency
-                .add(now - sent.remove(&cookie).expect("the NBD client only completes submitted requests"));
+            match sent.remove(&cookie).expect("the NBD client only completes submitted requests") {
+                (started, true) => drop(sent.insert(client.submit(Command::Flush), (started, false))),
+                (started, false) => latency.add(now - started),
+            }
             next = client.poll_completion()?;
         }
     }

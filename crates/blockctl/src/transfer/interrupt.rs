@@ -1,4 +1,4 @@
-//! Handling of Ctrl-C, SIGTERM and SIGHUP during an import, or the export of an image.
+//! Handling of Ctrl-C, SIGTERM and SIGHUP during an import, the export of an image, or a benchmark.
 //!
 //! Before the command changes the cluster, a signal ends the process at once. Afterwards, it only sets a flag.
 //! The command polls that flag with [`check`] and fails in the normal way, which lets it clean up.

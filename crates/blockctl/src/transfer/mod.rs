@@ -17,10 +17,11 @@ mod image_formats;
 mod image_import;
 mod import;
 mod input;
-mod interrupt;
+pub mod interrupt;
 mod ranges;
 
 pub use export::export;
+pub use image::receive;
 pub use image_export::ExportImage;
 pub use image_import::ImportImage;
 pub use import::import;

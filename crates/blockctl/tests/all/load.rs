@@ -250,7 +250,7 @@ fn requests_that_overflow_the_socket_buffers_do_not_deadlock() {
 fn bench_measures_every_pattern() {
     use blockctl::load::bench::{BenchError, Job, Pattern, run};
     let fixture = Fixture::new();
-    for pattern in [Pattern::RandWrite, Pattern::RandRead, Pattern::Write, Pattern::Read] {
+    for pattern in [Pattern::RandWrite, Pattern::RandRead, Pattern::Write, Pattern::Read, Pattern::Commit] {
         for (block, depth) in [(4096, 1), (4096, 32), (1 << 20, 8)] {
             let job = Job { pattern, block, depth, run_for: Duration::from_millis(30), span: None };
             let f = run(&fixture.uri, &job, Settings::default()).unwrap();
