@@ -4,6 +4,7 @@ use crate::{Cluster, Json, Process, Run};
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use serde_json::Value;
+use std::process::Command;
 use std::time::Duration;
 
 /// Options for mixed random reads and writes of 512 B to 256 KiB that fio verifies. The caller adds `--size`
@@ -66,6 +67,12 @@ impl Stats {
 pub struct Fio(Process);
 
 impl Fio {
+    /// Starts one job with the command `fio`. `target` holds the options that select the engine and the device.
+    pub fn start(mut fio: Command, target: &[&str], options: &str) -> Result<Fio> {
+        // With `--thread`, fio does not fork a worker that would outlive a killed parent.
+        fio.words("--output-format=json --name=job --thread").args(target).words(options).start().map(Fio)
+    }
+
     /// Waits for the job to end and returns its results, even if it failed.
     pub fn wait(self) -> Result<Stats> {
         let outcome = self.0.wait()?;
@@ -101,10 +108,18 @@ impl Cluster {
         self.start_fio(&["--ioengine=io_uring", "--direct=1", &format!("--filename={file}")], options)
     }
 
+    /// Starts the same job on each of several volumes. The results are those of all jobs together.
+    pub fn fio_on_each(&self, node: &str, volumes: &[String], options: &str) -> Result<Fio> {
+        let mut fio = self.program("fio");
+        fio.words("--output-format=json --thread --group_reporting --ioengine=nbd").words(options);
+        for volume in volumes {
+            fio.arg(format!("--name={volume}")).arg(format!("--uri={}", self.uri(node, volume)));
+        }
+        fio.start().map(Fio)
+    }
+
     fn start_fio(&self, target: &[&str], options: &str) -> Result<Fio> {
-        // With `--thread`, fio does not fork a worker that would outlive a killed parent.
-        let common = "--output-format=json --name=job --thread";
-        self.program("fio").words(common).args(target).words(options).start().map(Fio)
+        Fio::start(self.program("fio"), target, options)
     }
 }
 

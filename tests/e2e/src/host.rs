@@ -75,6 +75,12 @@ impl Host {
         Ok(Host { bin_dir: build()?, _reservation: reservation })
     }
 
+    /// Returns a host that shares this one's turn, but uses the binaries in `bin_dir`.
+    #[must_use]
+    pub fn with_binaries(&self, bin_dir: &Path) -> Host {
+        Host { bin_dir: bin_dir.into(), ..self.clone() }
+    }
+
     /// Returns the directory of the binaries.
     pub fn bin_dir(&self) -> &Path {
         &self.bin_dir

@@ -75,7 +75,7 @@ fn one_host() -> Result<f64> {
 }
 
 /// Opens a volume with a minimal NBD handshake. The volume stays attached until the socket is dropped.
-fn attach(cluster: &Cluster, node: &str, volume: &str) -> Result<UnixStream> {
+pub fn attach(cluster: &Cluster, node: &str, volume: &str) -> Result<UnixStream> {
     const FIXED_NEWSTYLE_AND_NO_ZEROES: u32 = 3;
     const NBD_OPT_EXPORT_NAME: u32 = 1;
     let mut socket = UnixStream::connect(cluster.nbd_socket(node))?;

@@ -4,19 +4,22 @@
 //! and the measured case, and report ratios. They give no verdict if other processes were busy meanwhile.
 //! `docs/performance.md` has the results.
 
+mod compare;
 mod cpu;
 mod encryption;
+mod frontends;
 mod idle;
-mod io;
 mod latency;
 mod operations;
 mod proxmox;
 mod qos;
 mod rebuild;
 mod report;
+mod scale;
+mod shards;
 mod snapshots;
+mod targets;
 mod tls;
-mod vhost_user;
 
 use anyhow::Result;
 use e2e::fio::Stats;
@@ -24,14 +27,14 @@ use e2e::{Cluster, wait_until};
 
 #[derive(clap::Subcommand)]
 pub enum Benchmark {
-    /// 4 KiB and 1 MiB I/O through NBD on seven nodes, relative to a raw file (20 minutes, 40 GiB of disk)
-    Io {
-        /// Run only the jobs whose name contains this text, such as "qd32"
-        #[arg(long, value_name = "TEXT", conflicts_with = "update_docs")]
-        job: Option<String>,
-        #[command(flatten)]
-        mode: Mode,
-    },
+    /// All targets for guest I/O, beside a raw file, an earlier build and Ceph (15 minutes, 25 GB of disk)
+    Targets(targets::Args),
+    /// Eight volumes with one and with two shards per node, and a model of larger hosts (3 minutes)
+    Shards(compare::Options),
+    /// Placement, rebuilds and the risk of data loss with up to 1,000 simulated nodes, and 100,000 volumes (5 minutes)
+    Scale(compare::Options),
+    /// QEMU's NBD client, vhost-user-blk and kernel devices, without a virtual machine (3 minutes)
+    Frontends(frontends::Args),
     /// Writes after a snapshot, and reads through 50 snapshots or 10 levels of clones
     Snapshots(Mode),
     /// 4 KiB random writes and 1 MiB writes with and without encryption between the nodes (5 minutes)
@@ -48,12 +51,6 @@ pub enum Benchmark {
         /// Duration of each fio job, in seconds
         #[arg(long, default_value_t = 4)]
         secs: u64,
-    },
-    /// 4 KiB random reads and writes over vhost-user-blk and over NBD, without a virtual machine (3 minutes)
-    VhostUser {
-        /// Run a single short round, and do not fail if the target is missed
-        #[arg(long)]
-        quick: bool,
     },
     /// Accuracy of the limits on IOPS and throughput, and small writes beside a stream (5 minutes)
     Qos {
@@ -76,11 +73,17 @@ pub enum Benchmark {
     Proxmox,
     /// How long a guest stalls when daemons are killed, hang or restart
     Failover,
-    /// Rebuild after the loss of a node, and the speed that a guest keeps meanwhile
+    /// The speed of a rebuild and of a guest beside it, at each pace and after the loss of a node (15 minutes)
     Rebuild {
         /// Data on the lost node, in GiB
         #[arg(long, default_value_t = 10)]
         gib: u64,
+        /// Measure only this value of `rebuild_pace`
+        #[arg(long, value_parser = rebuild::PACES)]
+        pace: Option<String>,
+        /// Run a single round of 25 seconds for each pace, lose no node, and do not fail if a target is missed
+        #[arg(long)]
+        quick: bool,
     },
     /// CPU usage of an idle cluster with ten attached volumes, and of one host with a hundred
     Idle,
@@ -104,17 +107,19 @@ pub struct Mode {
 impl Benchmark {
     pub fn run(self) -> Result<()> {
         match self {
-            Benchmark::Io { job, mode } => io::run(job.as_deref().unwrap_or_default(), mode),
+            Benchmark::Targets(args) => targets::run(&args),
+            Benchmark::Shards(options) => shards::run(&options),
+            Benchmark::Scale(options) => scale::run(&options),
+            Benchmark::Frontends(args) => frontends::run(&args),
             Benchmark::Snapshots(mode) => snapshots::run(mode),
             Benchmark::Tls { quick } => tls::run(quick),
             Benchmark::Encryption { rounds, secs } => encryption::run(rounds, secs),
-            Benchmark::VhostUser { quick } => vhost_user::run(quick),
             Benchmark::Qos { rounds, secs } => qos::run(rounds, secs),
             Benchmark::Operations { gib } => operations::run(gib),
             Benchmark::Control => latency::control(),
             Benchmark::Proxmox => proxmox::run(),
             Benchmark::Failover => latency::failover(),
-            Benchmark::Rebuild { gib } => rebuild::run(gib),
+            Benchmark::Rebuild { gib, pace, quick } => rebuild::run(gib, pace.as_deref(), quick),
             Benchmark::Idle => idle::run(),
             Benchmark::Simulator => latency::simulator(),
             Benchmark::Verify => latency::verify(),

@@ -3,7 +3,8 @@
 //! Each measurement is compared with the mean of two baseline runs, one before it and one after it. The
 //! baseline is the same volume without the snapshot, or a volume that never had one.
 
-use super::report::{self, Bar, Verdict};
+use super::compare::plot::{BLUE, Group, Plot};
+use super::report::{self, Verdict};
 use super::{Job, Mode, cpu, median, median_stats, wait_for_writeback};
 use anyhow::Result;
 use e2e::fio::Stats;
@@ -84,14 +85,19 @@ pub fn run(mode: Mode) -> Result<()> {
     let table = TABLE_HEADER.to_owned() + &String::from_iter(rows.iter().map(Row::table_line));
     print!("{table}");
     if mode.update_docs {
-        let bars =
-            rows.iter().map(|row| Bar { label: row.name, ratio: row.ratio(), target: Some(row.target) });
-        let title = "IOPS with snapshots or clones, relative to a volume without (tick: target)";
-        report::update_docs(
+        let group = |row: &Row| Group {
+            label: row.name.into(),
+            values: vec![Some(row.ratio())],
+            target: Some(row.target),
+        };
+        let title = "IOPS with snapshots or clones, relative to a volume without";
+        let groups = rows.iter().map(group).collect();
+        let plot = Plot { title, unit: "", legend: &[("", BLUE)], groups, separate_scales: false };
+        std::fs::write("docs/snapshots.svg", plot.svg())?;
+        report::replace_section(
+            report::DOCUMENT,
             "bench snapshots",
-            &table,
-            "snapshots.svg",
-            &report::bar_chart(title, &Vec::from_iter(bars)),
+            &(table + "\n![ratios](snapshots.svg)\n"),
         )?;
     }
     if mode.quick { Ok(()) } else { report::ensure_met(&Vec::from_iter(rows.iter().map(Row::verdict))) }
