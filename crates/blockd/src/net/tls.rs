@@ -1,16 +1,18 @@
-//! One TLS connection. No other module of blockd uses rustls's connection API.
+//! The handshake of one TLS connection. No other module of blockd uses rustls's connection API.
 //!
 //! The handshake is asynchronous and reads whole records only. When it ends, the socket is therefore at a record
 //! boundary and nothing is buffered, so that the connection can move to the shard, or continue without encryption.
 
-use pki::rustls::{ClientConnection, Connection, ServerConnection};
+use super::records::{HEADER_LEN, KeySchedule, Records};
+use pki::rustls::client::{ClientConnectionData, UnbufferedClientConnection};
+use pki::rustls::server::{ServerConnectionData, UnbufferedServerConnection};
+use pki::rustls::unbuffered::{ConnectionState, EncodeError, EncodeTlsData, UnbufferedStatus};
+use pki::rustls::{CommonState, Error, ExtractedSecrets};
 use pki::{Certificate, Tls};
-use std::io::{self, BufRead, Read, Write};
+use std::io;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// The size of a record's header in bytes. Its last two bytes are the length of the rest (RFC 8446, section 5.1).
-const HEADER_LEN: usize = 5;
 /// The valid values of the header's first byte.
 const CONTENT_TYPES: std::ops::RangeInclusive<u8> = 20..=23;
 /// The most bytes that a peer may send during the handshake. An honest one needs about 4 KiB.
@@ -20,32 +22,32 @@ const HANDSHAKE_BYTES: usize = 12 << 10;
 pub trait Transport: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Transport for T {}
 
-/// The state of a TLS connection, without its socket.
+/// The state of an established TLS connection, without its socket.
 pub struct Session {
-    connection: Connection,
+    records: Box<Records>,
+    protocol: Option<Vec<u8>>,
+    /// Decrypted bytes that [`Session::receive`] has not returned yet.
+    plaintext: Vec<u8>,
     /// The bytes that the asynchronous methods may still receive.
     allowance: usize,
 }
 
 impl Session {
     /// Performs the server's side of the handshake, and returns the client's verified certificate. The client
-    /// may ask for the application `protocol`.
+    /// may ask for one of the application `protocols`.
     pub async fn accept(
         tls: &Tls,
         socket: &mut impl Transport,
-        protocol: Option<&[u8]>,
+        protocols: &[Vec<u8>],
     ) -> io::Result<(Box<Session>, Certificate)> {
         // A client does not cost the memory of a session before it has sent something.
         let mut allowance = HANDSHAKE_BYTES;
         let record = read_record(socket, &mut allowance).await?;
-        let mut config = tls.server();
-        if let Some(protocol) = protocol {
-            Arc::make_mut(&mut config).alpn_protocols = vec![protocol.into()];
-        }
-        let connection = ServerConnection::new(config).map_err(io::Error::other)?.into();
-        let mut session = Box::new(Session { connection, allowance });
-        session.process(socket, record).await?;
-        session.handshake(socket).await
+        let mut config = Arc::unwrap_or_clone(tls.server());
+        config.alpn_protocols.extend_from_slice(protocols);
+        config.enable_secret_extraction = true;
+        let connection = UnbufferedServerConnection::new(config.into()).map_err(io::Error::other)?;
+        Session::handshake(Box::new(connection), socket, record, allowance).await
     }
 
     /// Performs the client's side of the handshake, and returns the server's verified certificate. The server may
@@ -55,31 +57,40 @@ impl Session {
         socket: &mut impl Transport,
         protocol: Option<&[u8]>,
     ) -> io::Result<(Box<Session>, Certificate)> {
-        let mut config = tls.client();
-        if let Some(protocol) = protocol {
-            Arc::make_mut(&mut config).alpn_protocols = vec![protocol.into()];
-        }
-        let connection = ClientConnection::new(config, pki::server_name()).map_err(io::Error::other)?.into();
-        let mut session = Box::new(Session { connection, allowance: HANDSHAKE_BYTES });
-        session.send(socket, &[]).await?;
-        session.handshake(socket).await
+        let mut config = Arc::unwrap_or_clone(tls.client());
+        config.alpn_protocols.extend(protocol.map(Vec::from));
+        config.enable_secret_extraction = true;
+        let connection = UnbufferedClientConnection::new(config.into(), pki::server_name());
+        let connection = Box::new(connection.map_err(io::Error::other)?);
+        Session::handshake(connection, socket, Vec::new(), HANDSHAKE_BYTES).await
     }
 
     async fn handshake(
-        mut self: Box<Self>,
+        mut connection: Box<impl Side>,
         socket: &mut impl Transport,
+        mut input: Vec<u8>,
+        mut allowance: usize,
     ) -> io::Result<(Box<Session>, Certificate)> {
-        while self.connection.is_handshaking() {
-            self.receive_record(socket).await?;
+        loop {
+            let mut output = Vec::new();
+            let advanced = advance(&mut *connection, &mut input, &mut output);
+            advanced.and(socket.write_all(&output).await)?;
+            if !connection.state().is_handshaking() {
+                break;
+            }
+            input.extend(read_record(socket, &mut allowance).await?);
         }
-        let peer =
-            pki::peer(&self.connection).ok_or_else(|| io::Error::other("the peer has no certificate"))?;
-        Ok((self, peer))
+        let peer = pki::peer(connection.state());
+        let peer = peer.ok_or_else(|| io::Error::other("the peer has no certificate"))?;
+        let protocol = connection.state().alpn_protocol().map(Vec::from);
+        let (secrets, schedule) = connection.finish().map_err(io::Error::other)?;
+        let records = Box::new(Records::new(secrets, schedule)?);
+        Ok((Box::new(Session { records, protocol, plaintext: Vec::new(), allowance }), peer))
     }
 
     /// Returns the application protocol on which the handshake has agreed.
     pub fn protocol(&self) -> Option<&[u8]> {
-        self.connection.alpn_protocol()
+        self.protocol.as_deref()
     }
 
     /// Lets [`Session::receive`] read up to `bytes` from the socket from now on.
@@ -91,104 +102,99 @@ impl Session {
     pub async fn exchange(&mut self, socket: &mut impl Transport, mut byte: [u8; 1]) -> io::Result<[u8; 1]> {
         self.send(socket, &byte).await?;
         self.receive(socket, &mut byte).await?;
+        if !self.plaintext.is_empty() {
+            return Err(io::Error::other("the peer has sent data before the end of the negotiation"));
+        }
         Ok(byte)
     }
 
     /// Fills `plaintext`, reading no more records than that needs.
-    pub async fn receive(&mut self, socket: &mut impl Transport, mut plaintext: &mut [u8]) -> io::Result<()> {
-        while !plaintext.is_empty() {
-            while !self.has_plaintext() {
-                self.receive_record(socket).await?;
-            }
-            match self.connection.reader().read(plaintext)? {
-                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-                len => plaintext = &mut plaintext[len..],
-            }
+    pub async fn receive(&mut self, socket: &mut impl Transport, plaintext: &mut [u8]) -> io::Result<()> {
+        while self.plaintext.len() < plaintext.len() {
+            let mut record = read_record(socket, &mut self.allowance).await?;
+            let data = self.records.open(&mut record)?;
+            self.plaintext.extend_from_slice(&record[data]);
         }
+        plaintext.copy_from_slice(self.plaintext.drain(..plaintext.len()).as_slice());
         Ok(())
     }
 
-    /// Sends `plaintext`, after any records that the protocol itself has queued.
+    /// Sends `plaintext`.
     pub async fn send(&mut self, socket: &mut impl Transport, plaintext: &[u8]) -> io::Result<()> {
         let mut records = Vec::new();
-        self.encrypt(plaintext, &mut records)?;
+        self.records.seal(plaintext, &mut records)?;
         socket.write_all(&records).await
     }
 
-    async fn receive_record(&mut self, socket: &mut impl Transport) -> io::Result<()> {
-        let record = read_record(socket, &mut self.allowance).await?;
-        self.process(socket, record).await
+    /// Returns the record layer, with which a [`Stream`](super::Stream) continues the connection.
+    pub fn into_records(self) -> Box<Records> {
+        self.records
     }
+}
 
-    /// Processes one record and sends any response, which after an error is an alert.
-    async fn process(&mut self, socket: &mut impl Transport, record: Vec<u8>) -> io::Result<()> {
-        let processed = self.decrypt(&mut &record[..]);
-        let sent = self.send(socket, &[]).await;
-        processed.and(sent)
+/// The client's or the server's side of a handshake, which rustls implements with separate types.
+trait Side {
+    type Data;
+    fn process<'c, 'i>(&'c mut self, input: &'i mut [u8]) -> UnbufferedStatus<'c, 'i, Self::Data>;
+    fn state(&self) -> &CommonState;
+    fn finish(self) -> Result<(ExtractedSecrets, KeySchedule), Error>;
+}
+
+impl Side for UnbufferedClientConnection {
+    type Data = ClientConnectionData;
+    fn process<'c, 'i>(&'c mut self, input: &'i mut [u8]) -> UnbufferedStatus<'c, 'i, Self::Data> {
+        self.process_tls_records(input)
     }
-
-    /// Returns whether [`Session::read`] has a result without further ciphertext.
-    pub fn has_plaintext(&self) -> bool {
-        !self.connection.wants_read()
+    fn state(&self) -> &CommonState {
+        self
     }
+    fn finish(self) -> Result<(ExtractedSecrets, KeySchedule), Error> {
+        self.dangerous_into_kernel_connection().map(|(secrets, keys)| (secrets, KeySchedule::Client(keys)))
+    }
+}
 
-    /// Consumes `ciphertext` until there is plaintext.
-    fn decrypt(&mut self, ciphertext: &mut &[u8]) -> io::Result<()> {
-        while !ciphertext.is_empty() && !self.has_plaintext() {
-            if self.connection.read_tls(ciphertext)? == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-            self.connection.process_new_packets().map_err(io::Error::other)?;
+impl Side for UnbufferedServerConnection {
+    type Data = ServerConnectionData;
+    fn process<'c, 'i>(&'c mut self, input: &'i mut [u8]) -> UnbufferedStatus<'c, 'i, Self::Data> {
+        self.process_tls_records(input)
+    }
+    fn state(&self) -> &CommonState {
+        self
+    }
+    fn finish(self) -> Result<(ExtractedSecrets, KeySchedule), Error> {
+        self.dangerous_into_kernel_connection().map(|(secrets, keys)| (secrets, KeySchedule::Server(keys)))
+    }
+}
+
+/// Processes `input`, and appends the response to `output`. After an error, the response is an alert.
+fn advance(connection: &mut impl Side, input: &mut Vec<u8>, output: &mut Vec<u8>) -> io::Result<()> {
+    let mut result = Ok(());
+    // rustls returns its pending output before it looks at the input again.
+    while result.is_ok() || connection.state().wants_write() {
+        let UnbufferedStatus { discard, state } = connection.process(input);
+        let mut needs_input = false;
+        match state {
+            Ok(ConnectionState::EncodeTlsData(data)) => encode(data, output)?,
+            Ok(ConnectionState::TransmitTlsData(data)) => data.done(),
+            Ok(ConnectionState::BlockedHandshake | ConnectionState::WriteTraffic(_)) => needs_input = true,
+            Ok(_) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Err(error) => result = result.and(Err(io::Error::other(error))),
         }
-        Ok(())
-    }
-
-    /// Passes the next part of the plaintext to `sink`, which returns how many bytes it has taken. Returns that
-    /// number, or 0 if `ciphertext` is used up.
-    ///
-    /// # Errors
-    /// Fails if a record is not authentic, or if the peer has ended the session.
-    pub fn read(&mut self, ciphertext: &mut &[u8], sink: impl FnOnce(&[u8]) -> usize) -> io::Result<usize> {
-        self.decrypt(ciphertext)?;
-        if !self.has_plaintext() {
-            return Ok(0);
-        }
-        let mut reader = self.connection.reader();
-        let taken = match reader.fill_buf()? {
-            [] => return Err(io::ErrorKind::UnexpectedEof.into()),
-            plaintext => sink(plaintext),
-        };
-        reader.consume(taken);
-        Ok(taken)
-    }
-
-    /// Appends the records for `plaintext` to `records`, after any that the protocol itself has queued.
-    ///
-    /// rustls allocates once per record of up to 16 KiB. It takes 64 KiB at a time, which stay in the CPU's cache.
-    ///
-    /// # Errors
-    /// Fails if the session accepts no more data.
-    pub fn encrypt(&mut self, mut plaintext: &[u8], records: &mut Vec<u8>) -> io::Result<()> {
-        loop {
-            while self.connection.wants_write() {
-                self.connection.write_tls(records)?;
-            }
-            if plaintext.is_empty() {
-                return Ok(());
-            }
-            match self.connection.writer().write(plaintext)? {
-                0 => return Err(io::ErrorKind::WriteZero.into()),
-                taken => plaintext = &plaintext[taken..],
-            }
+        input.drain(..discard);
+        if needs_input {
+            break;
         }
     }
+    result
+}
 
-    /// Returns the record that ends the session. GnuTLS clients report an error if it is missing.
-    pub fn close(&mut self) -> Vec<u8> {
-        self.connection.send_close_notify();
-        let mut records = Vec::new();
-        self.encrypt(&[], &mut records).map_or(Vec::new(), |()| records)
+fn encode<Data>(mut data: EncodeTlsData<Data>, output: &mut Vec<u8>) -> io::Result<()> {
+    let start = output.len();
+    if let Err(EncodeError::InsufficientSize(needed)) = data.encode(&mut []) {
+        output.resize(start + needed.required_size, 0);
+        data.encode(&mut output[start..]).map_err(io::Error::other)?;
     }
+    Ok(())
 }
 
 /// Reads exactly one record, and deducts its size from `allowance`.
