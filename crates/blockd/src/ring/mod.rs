@@ -2,7 +2,7 @@
 //!
 //! Callers queue operations, each with a tag of their choice. [`Ring::submit_and_wait`] submits them and
 //! waits in a single system call, and [`Ring::completion`] returns each result with its tag. Short reads,
-//! writes and sends are resubmitted internally.
+//! writes and sends are resubmitted internally, and adjacent writes of one iteration share a submission.
 //!
 //! # Memory safety
 //!
@@ -47,6 +47,8 @@ pub enum Sent {
 struct Pending<T> {
     fd: Fd,
     tag: T,
+    /// The tags of the writes that were appended to this one.
+    appended: Vec<T>,
     operation: Operation,
 }
 
@@ -64,6 +66,8 @@ pub struct Ring<T> {
     fds: fds::Fds,
     /// Operations in flight. The slab key is the submission's `user_data`.
     ops: Slab<Pending<T>>,
+    /// The key of the newest write, while it is not in the submission queue and can still grow.
+    open_write: Option<usize>,
     done: VecDeque<Completion<T>>,
     /// Spare iovec arrays.
     vectors: Vec<Vector>,
@@ -101,6 +105,7 @@ impl<T> Ring<T> {
             uring,
             fds,
             ops: Slab::new(),
+            open_write: None,
             done: VecDeque::new(),
             vectors: Vec::new(),
             completed: Vec::new(),
@@ -136,6 +141,7 @@ impl<T> Ring<T> {
     /// Closes a descriptor once its operations have ended. Socket operations are cancelled, and drive
     /// operations may run to completion. Each still produces a completion.
     pub fn close(&mut self, fd: Fd) {
+        self.push_open_write();
         let raw = self.fds.raw(fd);
         let target = self.fds.target_of(fd);
         if self.fds.close(&self.uring, fd) {
@@ -160,6 +166,17 @@ impl<T> Ring<T> {
         }
     }
 
+    /// Gives up a connected socket without ending its connection, so that another ring can take it. Its operations in
+    /// flight are cancelled.
+    ///
+    /// # Errors
+    /// Fails if the descriptor cannot be duplicated. The ring then keeps it.
+    pub fn take(&mut self, fd: Fd) -> io::Result<OwnedFd> {
+        let duplicate = self.descriptor(fd).try_clone_to_owned()?;
+        self.close_listener(fd);
+        Ok(duplicate)
+    }
+
     fn cancel(&mut self, target: fds::Target) {
         let n = target.fd.0;
         let builder = if target.flags.contains(squeue::Flags::FIXED_FILE) {
@@ -179,18 +196,47 @@ impl<T> Ring<T> {
         self.begin(fd, tag, Operation::Read { buf: PageBuf::for_overwrite(blocks), offset, done: 0 });
     }
 
-    /// Queues a vectored write of `pieces` at byte `offset`.
+    /// Queues a vectored write of `pieces` at byte `offset`. If it continues the previous write, the two may be
+    /// submitted as one, and then have the same result.
     ///
     /// # Panics
     /// Panics if there are no bytes to write.
-    pub fn write(&mut self, fd: Fd, offset: u64, pieces: Vec<Payload>, tag: T) {
+    pub fn write(&mut self, fd: Fd, offset: u64, mut pieces: Vec<Payload>, tag: T) {
         assert!(pieces.iter().any(|pending| !pending.is_empty()), "a write must not be empty");
         if self.sparse && pieces.iter().all(|pending| pending.bytes().iter().all(|b| *b == 0)) {
             let len = pieces.iter().map(|pending| pending.len() as u64).sum();
             return self.begin(fd, tag, Operation::Punch { offset, len });
         }
+        if let Some(open) = self.open_write.map(|key| &mut self.ops[key])
+            && open.fd == fd
+            && open.operation.append(offset, &mut pieces)
+        {
+            return open.appended.push(tag);
+        }
+        self.push_open_write();
+        let operation = Operation::write(pieces, self.vectors.pop().unwrap_or_default(), offset, 0);
+        self.fds.begin(fd);
+        self.open_write = Some(self.ops.insert(Pending { fd, tag, appended: Vec::new(), operation }));
+    }
+
+    /// Queues a write that is durable when it completes. The kernel uses FUA if the device has it, and otherwise adds
+    /// a flush.
+    pub fn write_durably(&mut self, fd: Fd, offset: u64, pieces: Vec<Payload>, tag: T) {
         let vector = self.vectors.pop().unwrap_or_default();
-        self.begin(fd, tag, Operation::write(pieces, vector, offset));
+        self.begin(fd, tag, Operation::write(pieces, vector, offset, libc::RWF_DSYNC));
+    }
+
+    fn push_open_write(&mut self) {
+        if let Some(key) = self.open_write.take() {
+            self.push_pending(key);
+        }
+    }
+
+    /// Queues the submission for the remaining part of an operation.
+    fn push_pending(&mut self, key: usize) {
+        let pending = &mut self.ops[key];
+        let entry = pending.operation.entry(self.fds.target_of(pending.fd)).user_data(key as u64);
+        self.push(&entry);
     }
 
     /// Queues an `fdatasync`, which makes all previously completed writes durable.
@@ -203,8 +249,25 @@ impl<T> Ring<T> {
     /// # Panics
     /// Panics if `buf` is empty.
     pub fn recv(&mut self, fd: Fd, buf: Vec<u8>, tag: T) {
-        assert!(!buf.is_empty(), "an empty receive would look like the end of the stream");
-        self.begin(fd, tag, Operation::Recv { buf });
+        self.recv_at(fd, buf, 0, tag);
+    }
+
+    /// Like [`Ring::recv`], but keeps the first `at` bytes of the buffer.
+    ///
+    /// # Panics
+    /// Panics if that leaves no room.
+    pub fn recv_at(&mut self, fd: Fd, buf: Vec<u8>, at: usize, tag: T) {
+        assert!(at < buf.len(), "an empty receive would look like the end of the stream");
+        self.begin(fd, tag, Operation::Recv { buf, at });
+    }
+
+    /// Queues a receive into `range` of `buf`. It normally completes only when the range is full.
+    ///
+    /// # Panics
+    /// Panics if the range is empty or exceeds the buffer.
+    pub fn recv_pages(&mut self, fd: Fd, buf: PageBuf, range: std::ops::Range<usize>, tag: T) {
+        assert!(!range.is_empty(), "an empty receive would look like the end of the stream");
+        self.begin(fd, tag, Operation::RecvPages { buf, range });
     }
 
     /// Sends all of `out`. It first tries a non-blocking system call, because a completion for an immediate
@@ -266,7 +329,7 @@ impl<T> Ring<T> {
 
     fn begin(&mut self, fd: Fd, tag: T, mut operation: Operation) {
         let entry = operation.entry(self.fds.begin(fd));
-        let key = self.ops.insert(Pending { fd, tag, operation });
+        let key = self.ops.insert(Pending { fd, tag, appended: Vec::new(), operation });
         self.push(&entry.user_data(key as u64));
     }
 
@@ -292,6 +355,7 @@ impl<T> Ring<T> {
     /// # Errors
     /// Fails if `io_uring_enter` reports an error other than a timeout or a transient condition.
     pub fn submit_and_wait(&mut self, wait: Option<Span>) -> io::Result<()> {
+        self.push_open_write();
         let timeout = if self.done.is_empty() { wait } else { Some(Span(0)) };
         self.enter_calls += 1;
         let result = match timeout {
@@ -351,17 +415,18 @@ impl<T> Ring<T> {
                         {
                             vectors.push(v);
                         }
+                        let written = if let Outcome::Written(result) = outcome { result } else { Ok(()) };
                         done.push_back(Completion { tag: pending.tag, outcome });
+                        let appended = pending.appended.into_iter();
+                        done.extend(
+                            appended.map(|tag| Completion { tag, outcome: Outcome::Written(written) }),
+                        );
                     }
                 }
             }
         }
         self.completed = completed;
-        for key in resubmit {
-            let pending = &mut self.ops[key];
-            let entry = pending.operation.entry(self.fds.target_of(pending.fd)).user_data(key as u64);
-            self.push(&entry);
-        }
+        resubmit.into_iter().for_each(|key| self.push_pending(key));
     }
 }
 
@@ -370,6 +435,7 @@ impl<T> Drop for Ring<T> {
     /// leaked, because the kernel may still access them.
     fn drop(&mut self) {
         self.dropping = true;
+        self.push_open_write();
         self.push(
             &io_uring::opcode::AsyncCancel2::new(types::CancelBuilder::any().all()).build().user_data(CANCEL),
         );

@@ -10,7 +10,8 @@
 use super::fds::Target;
 use io_uring::{opcode, squeue, types};
 use proto::limits::BLOCK;
-use proto::{PageBuf, Payload};
+use proto::{Frames, PageBuf, Payload};
+use std::ops::Range;
 use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 
 /// A positive `errno` value.
@@ -18,6 +19,9 @@ pub type Errno = i32;
 
 /// Maximum number of segments in one vectored operation (the kernel's `IOV_MAX`).
 const PIECES_MAX: usize = 1024;
+
+/// Adjacent writes are combined up to this many bytes, which is the most that one block layer request maps.
+const COMBINED_WRITE_MAX: usize = 1 << 20;
 
 /// A queue of bytes to send, gathered from several buffers.
 #[derive(Default)]
@@ -28,6 +32,7 @@ pub struct Outgoing {
 
 enum Piece {
     Bytes(Vec<u8>),
+    Frames(Frames),
     Pages { payload: Payload, skip: usize, len: usize },
 }
 
@@ -51,6 +56,11 @@ impl Outgoing {
             self.len += bytes.len();
             self.pieces.push(Piece::Bytes(bytes));
         }
+    }
+    /// Appends frames without copying them.
+    pub fn push_frames(&mut self, frames: Frames) {
+        self.len += frames.len();
+        self.pieces.push(Piece::Frames(frames));
     }
     /// Appends a copy of `bytes`.
     pub fn write(&mut self, bytes: &[u8]) {
@@ -84,16 +94,31 @@ impl Outgoing {
     pub fn into_buffers(self) -> impl Iterator<Item = Vec<u8>> {
         self.pieces.into_iter().filter_map(|p| match p {
             Piece::Bytes(b) => Some(b),
+            Piece::Frames(frames) => Some(frames.into_buffer()),
             Piece::Pages { .. } => None,
         })
     }
-    /// Returns the queued bytes in order.
-    pub fn slices(&self) -> impl Iterator<Item = &[u8]> {
-        self.pieces.iter().map(|p| match p {
-            Piece::Bytes(b) => b.as_slice(),
-            Piece::Pages { payload, skip, len } => &payload.bytes()[*skip..skip + len],
-        })
+    /// Returns the queued bytes in order, except for the first `skip`.
+    pub fn slices_from(&self, skip: usize) -> impl Iterator<Item = &[u8]> {
+        let slices = self.pieces.iter().flat_map(|piece| {
+            let (one, frames) = match piece {
+                Piece::Bytes(b) => (Some(b.as_slice()), None),
+                Piece::Frames(frames) => (None, Some(frames.slices())),
+                Piece::Pages { payload, skip, len } => (Some(&payload.bytes()[*skip..skip + len]), None),
+            };
+            one.into_iter().chain(frames.into_iter().flatten())
+        });
+        skip_bytes(slices, skip)
     }
+}
+
+/// Omits the first `skip` bytes of `slices`, and the slices that are then empty.
+fn skip_bytes<'a>(slices: impl Iterator<Item = &'a [u8]>, mut skip: usize) -> impl Iterator<Item = &'a [u8]> {
+    slices.filter_map(move |slice| {
+        let from = skip.min(slice.len());
+        skip -= from;
+        (from < slice.len()).then(|| &slice[from..])
+    })
 }
 
 /// The iovec array of a vectored operation. It points into buffers that the same `Operation` owns.
@@ -101,17 +126,11 @@ impl Outgoing {
 pub(super) struct Vector(Vec<libc::iovec>);
 
 impl Vector {
-    /// Points the array at `slices`, omitting the first `skip` bytes.
-    fn fill<'a>(&mut self, slices: impl Iterator<Item = &'a [u8]>, mut skip: usize) {
+    /// Points the array at as many of `slices` as one operation can take.
+    fn fill<'a>(&mut self, slices: impl Iterator<Item = &'a [u8]>) {
+        let iovec = |s: &[u8]| libc::iovec { iov_base: s.as_ptr().cast_mut().cast(), iov_len: s.len() };
         self.0.clear();
-        for s in slices {
-            let from = skip.min(s.len());
-            skip -= from;
-            if from < s.len() && self.0.len() < PIECES_MAX {
-                let rest = &s[from..];
-                self.0.push(libc::iovec { iov_base: rest.as_ptr().cast_mut().cast(), iov_len: rest.len() });
-            }
-        }
+        self.0.extend(slices.take(PIECES_MAX).map(iovec));
     }
 }
 
@@ -152,6 +171,8 @@ pub(super) enum Operation {
         offset: u64,
         done: usize,
         len: usize,
+        /// The `RWF_*` flags.
+        flags: i32,
     },
     /// Punches a hole in place of an all-zero write. Used only in tests.
     Punch {
@@ -159,8 +180,15 @@ pub(super) enum Operation {
         len: u64,
     },
     Flush,
+    /// Receives into `buf[at..]`.
     Recv {
         buf: Vec<u8>,
+        at: usize,
+    },
+    /// Receives until `range` of the buffer is full.
+    RecvPages {
+        buf: PageBuf,
+        range: Range<usize>,
     },
     Send {
         out: Outgoing,
@@ -189,8 +217,10 @@ pub enum Outcome {
     Written(Result<(), Errno>),
     /// A flush.
     Flushed(Result<(), Errno>),
-    /// A receive: the number of bytes at the front of the buffer, where 0 means the end of the stream.
+    /// A receive: the number of new bytes in the buffer, where 0 means the end of the stream.
     Received(Result<usize, Errno>, Vec<u8>),
+    /// The same for a receive into aligned memory.
+    ReceivedPages(Result<usize, Errno>, PageBuf),
     /// A send, with its buffers.
     Sent(Result<(), Errno>, Outgoing),
     /// An accept, with the new socket.
@@ -213,10 +243,25 @@ fn len32(n: usize) -> u32 {
     u32::try_from(n).expect("one operation moves less than 4 GiB")
 }
 
+fn recv(fd: types::Fd, to: &mut [u8], flags: libc::c_int) -> squeue::Entry {
+    opcode::Recv::new(fd, to.as_mut_ptr(), len32(to.len())).flags(flags).build()
+}
+
 impl Operation {
-    pub(super) fn write(pieces: Vec<Payload>, vector: Vector, offset: u64) -> Operation {
+    pub(super) fn write(pieces: Vec<Payload>, vector: Vector, offset: u64, flags: i32) -> Operation {
         let len = pieces.iter().map(Payload::len).sum();
-        Operation::Write { pieces, vector, offset, done: 0, len }
+        Operation::Write { pieces, vector, offset, done: 0, len, flags }
+    }
+    /// Moves `more` to the end of a write that has not been submitted, if it belongs there and fits.
+    pub(super) fn append(&mut self, at: u64, more: &mut Vec<Payload>) -> bool {
+        let Operation::Write { pieces, offset, len, .. } = self else { return false };
+        let combined = *len + more.iter().map(Payload::len).sum::<usize>();
+        let fits = *offset + *len as u64 == at && combined <= COMBINED_WRITE_MAX;
+        if fits {
+            pieces.append(more);
+            *len = combined;
+        }
+        fits
     }
     pub(super) fn send(out: Outgoing, vector: Vector) -> Operation {
         // SAFETY: `msghdr` is plain data, and all zeroes is a valid message without address, data or control
@@ -230,7 +275,7 @@ impl Operation {
         let Operation::Send { out, vector, header, done } = self else {
             unreachable!("the operation is a send")
         };
-        vector.fill(out.slices(), 0);
+        vector.fill(out.slices_from(0));
         header.msg_iov = vector.0.as_mut_ptr();
         header.msg_iovlen = vector.0.len();
         // SAFETY: the header points to this operation's iovec array, which points to this operation's
@@ -265,14 +310,18 @@ impl Operation {
                     .offset(*offset + *done as u64)
                     .build()
             }
-            Operation::Write { pieces, vector, offset, done, .. } => {
+            Operation::Write { pieces, vector, offset, done, flags, .. } => {
                 let at = *offset + *done as u64;
-                vector.fill(pieces.iter().map(Payload::bytes), *done);
+                vector.fill(skip_bytes(pieces.iter().map(Payload::bytes), *done));
                 match vector.0.as_slice() {
-                    [one] => {
-                        opcode::Write::new(fd, one.iov_base.cast(), len32(one.iov_len)).offset(at).build()
-                    }
-                    many => opcode::Writev::new(fd, many.as_ptr(), len32(many.len())).offset(at).build(),
+                    [one] => opcode::Write::new(fd, one.iov_base.cast(), len32(one.iov_len))
+                        .offset(at)
+                        .rw_flags(*flags)
+                        .build(),
+                    many => opcode::Writev::new(fd, many.as_ptr(), len32(many.len()))
+                        .offset(at)
+                        .rw_flags(*flags)
+                        .build(),
                 }
             }
             Operation::Punch { offset, len } => opcode::Fallocate::new(fd, *len)
@@ -280,10 +329,13 @@ impl Operation {
                 .mode(libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE)
                 .build(),
             Operation::Flush => opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build(),
-            Operation::Recv { buf } => opcode::Recv::new(fd, buf.as_mut_ptr(), len32(buf.len())).build(),
+            Operation::Recv { buf, at } => recv(fd, &mut buf[*at..], 0),
+            Operation::RecvPages { buf, range } => {
+                recv(fd, &mut buf.bytes_mut()[range.clone()], libc::MSG_WAITALL)
+            }
             Operation::Send { out, vector, header, done } => {
                 let flags = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
-                vector.fill(out.slices(), *done);
+                vector.fill(out.slices_from(*done));
                 if let [one] = vector.0.as_slice() {
                     opcode::Send::new(fd, one.iov_base.cast(), len32(one.iov_len)).flags(flags).build()
                 } else {
@@ -339,7 +391,12 @@ impl Operation {
             },
             Operation::Punch { .. } => Step::Finished(Outcome::Written(transferred.map(drop))),
             Operation::Flush => Step::Finished(Outcome::Flushed(transferred.map(drop))),
-            Operation::Recv { buf } => Step::Finished(Outcome::Received(transferred, std::mem::take(buf))),
+            Operation::Recv { buf, .. } => {
+                Step::Finished(Outcome::Received(transferred, std::mem::take(buf)))
+            }
+            Operation::RecvPages { buf, .. } => {
+                Step::Finished(Outcome::ReceivedPages(transferred, std::mem::take(buf)))
+            }
             Operation::Send { out, done, .. } => {
                 if let Ok(n) = transferred {
                     *done += n;
@@ -402,7 +459,8 @@ mod tests {
 
     #[test]
     fn short_write_resumes_at_a_block_boundary() {
-        let mut operation = Operation::write(vec![Payload::copy_of(&[7; 3 * BLOCK])], Vector::default(), 0);
+        let mut operation =
+            Operation::write(vec![Payload::copy_of(&[7; 3 * BLOCK])], Vector::default(), 0, 0);
         assert_eq!(step(&mut operation, 5000), "again");
         assert!(matches!(operation, Operation::Write { done: BLOCK, .. }));
         assert_eq!(step(&mut operation, 2 * i32::try_from(BLOCK).unwrap()), "done");
@@ -426,7 +484,7 @@ mod tests {
         let mut operation = Operation::send(out, Vector::default());
         assert_eq!(step(&mut operation, 15), "again");
         let Operation::Send { out, vector, done, .. } = &mut operation else { unreachable!() };
-        vector.fill(out.slices(), *done);
+        vector.fill(out.slices_from(*done));
         let lens: Vec<usize> = vector.0.iter().map(|v| v.iov_len).collect();
         assert_eq!(lens, [20_000 - 5, 5]);
         assert_eq!(step(&mut operation, 20_000), "done");

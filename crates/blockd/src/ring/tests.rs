@@ -59,6 +59,32 @@ fn a_vectored_write_reads_back_from_the_media() {
     assert_eq!(ring.in_flight(), 0);
 }
 
+#[test]
+fn adjacent_writes_share_a_submission_and_its_result() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut ring = new_ring();
+    let fd = ring.add(drive(dir.path(), 64));
+    let read_only = ring.add(std::fs::File::open(dir.path().join("drive")).unwrap().into());
+    for (tag, (fd, block)) in
+        (0..).zip([(fd, 0), (fd, 2), (fd, 4), (fd, 8), (read_only, 10), (read_only, 12)])
+    {
+        ring.write(fd, u64::from(block) * BLOCK as u64, vec![pattern(2, block)], tag);
+    }
+    assert_eq!(ring.in_flight(), 3);
+    let mut results = [None; 6];
+    for _ in 0..6 {
+        let Completion { tag, outcome: Outcome::Written(result) } = next(&mut ring) else {
+            panic!("not a write")
+        };
+        results[tag as usize] = Some(result);
+    }
+    assert_eq!(results, [0, 0, 0, 0, 1, 1].map(|fails| Some([Ok(()), Err(libc::EBADF)][fails])));
+    let file = std::fs::read(dir.path().join("drive")).unwrap();
+    for block in [0, 2, 4, 8] {
+        assert!(file[usize::from(block) * BLOCK..][..2 * BLOCK] == *pattern(2, block).bytes());
+    }
+}
+
 /// With the sparse test setting, zeroes use no disk space and read back as zeroes. Other data is unaffected.
 #[test]
 fn sparse_mode_turns_zero_writes_into_holes() {
@@ -102,7 +128,8 @@ fn more_operations_than_the_queue_holds_all_complete() {
     let dir = tempfile::tempdir().unwrap();
     let mut ring = new_ring();
     let fd = ring.add(drive(dir.path(), 2048));
-    for i in 0..2000_u32 {
+    // In this order, the writes are not combined.
+    for i in (0..2000_u32).rev() {
         ring.write(fd, u64::from(i) * BLOCK as u64, vec![pattern(1, u8::try_from(i % 200).unwrap())], i);
     }
     let mut seen = vec![false; 2000];
