@@ -255,6 +255,12 @@ impl MetaState {
     /// Describes an operation as a noun phrase. Returns `None` for routine ones that have changed nothing.
     fn describe_request(&self, op: &Op) -> Option<String> {
         Some(match op {
+            // A node registers all its drives and slices whenever it mounts one. Level 2 logs each time.
+            Op::Pools(crate::pools::PoolOp::Register(_))
+                if self.level() >= proto::compat::FeatureLevel::SHARDS =>
+            {
+                return None;
+            }
             Op::NodeRegister { .. }
             | Op::NodeBuild { .. }
             | Op::DriveAdd { .. }

@@ -64,7 +64,11 @@ fn sliced_drive_is_one_drive_from_its_addition_to_its_removal() -> Result<()> {
     let drive = only_drive(&cluster)?;
     let replicas = Vec::from_iter(drive.list("slices")?.iter().map(|slice| slice["replicas"].clone()));
     ensure!(drive["id"] == *id && drive["replicas"] == 2 && replicas == [1, 1], "{drive}");
-    assert_eq!(cluster.shard_metric("n1", "blockd_shard_drives")?, [1.0, 1.0]);
+    eventually(30, || {
+        let drives = cluster.shard_metric("n1", "blockd_shard_drives")?;
+        ensure!(drives == [1.0, 1.0], "the shards have {drives:?} slices");
+        Ok(())
+    })?;
     assert_eq!(cluster.node_metric("n1", "blockd_drive_capacity_bytes")?, 512 * MIB);
 
     cluster.kill("n1")?;
