@@ -71,4 +71,6 @@ bugs! {
     repair_over_newer;
     /// Reports the drive as full although freed extents are only waiting for a flush.
     refuse_freed;
+    /// Lets a FUA journal write stand in for a flush although earlier batches are not durable.
+    fua_without_prefix;
 }

@@ -10,6 +10,7 @@ use crate::event::{Effect, Failure, IoId, IoOp, IoResult, Notice, Source};
 use crate::format::page::Zone;
 use crate::ids::BlockRef;
 use crate::state::Disk;
+use crate::write::durability::Durability;
 use crate::write::flush::Flusher;
 use crate::write::intake::Intake;
 use proto::message::{Reply, ReplyFrame};
@@ -86,6 +87,7 @@ pub(crate) struct Context {
     pub disk: Option<Disk>,
     pub intake: Intake,
     pub flusher: Flusher,
+    pub durability: Durability,
     bugs: Bugs,
     effects: VecDeque<Effect>,
     next_io: u64,
@@ -105,6 +107,7 @@ impl Context {
             disk: None,
             intake: Intake::default(),
             flusher: Flusher::default(),
+            durability: Durability::default(),
             bugs: Bugs::NONE,
             effects: VecDeque::new(),
             next_io: 1,
@@ -191,6 +194,26 @@ impl Context {
         self.in_flight.keys().min().copied()
     }
 
+    /// Completes the sessions' flush requests without a flush, if all that they cover is durable already.
+    ///
+    /// A session advances its flushed position only by a pair of `FlushBegun` and `FlushDone`. It gets a pair of its
+    /// own, because a broadcast would occupy all other sessions after each commit of a database.
+    pub fn complete_durable_requests(&mut self) {
+        if !self.flusher.has_requests() || !self.durability.covers_applied(&self.disk().journal) {
+            return;
+        }
+        let (drive, open_period) = (self.drive(), self.intake.oldest_open_period());
+        let mut notified = None;
+        while let Some(to) = self.flusher.take_request(open_period) {
+            if notified.replace((to.source, to.branch)) != Some((to.source, to.branch)) {
+                let (flush, session) = (self.flusher.next_number(), ReplyTo { token: 0, ..to });
+                self.reply(session, Reply::FlushBegun { drive, flush });
+                self.reply(session, Reply::FlushDone { drive, flush });
+            }
+            self.reply(to, Reply::Flushed);
+        }
+    }
+
     /// Submits a flush if one is due and none is in flight.
     pub fn start_flush_if_due(&mut self) {
         if !self.phase.is_mounted() || self.flusher.is_flushing() {
@@ -206,7 +229,7 @@ impl Context {
             .in_flight
             .values()
             .any(|(job, _)| !matches!(job, Job::Read { .. } | Job::Load(..) | Job::Discard(_)));
-        let flush = self.flusher.start(self.stamp, applied, open_period, uncovered.then_some(self.now));
+        let flush = self.flusher.start(self.now, self.stamp, applied, open_period, uncovered);
         self.broadcast(Reply::FlushBegun { drive: self.drive(), flush });
         // Flush even if the drive reported no volatile cache, because one may have been enabled since.
         self.submit(Job::Flush, IoOp::Flush);

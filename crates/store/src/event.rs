@@ -33,6 +33,8 @@ pub enum IoOp {
         offset: u64,
         /// The buffers to write, in order.
         pieces: Vec<Payload>,
+        /// Force unit access: this write must be durable when it completes. Other writes are not affected.
+        fua: bool,
     },
     /// Flushes the drive's volatile cache (`fdatasync` on a file). Covers only writes that completed before
     /// the flush was submitted.
@@ -55,13 +57,18 @@ pub struct DiscardPolicy {
     pub delay: Span,
 }
 
-/// The settings that depend on the device. By default, I/O has no timeout and nothing is discarded.
+/// The settings that depend on the device. By default, I/O has no timeout, nothing is discarded, and only
+/// flushes make writes durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DeviceSettings {
     /// The store fails if an I/O takes longer than this. Zero disables the timeout.
     pub io_timeout: Span,
     /// `None` disables discards.
     pub discard: Option<DiscardPolicy>,
+    /// Whether the I/O layer and the device honor the `fua` flag of [`IoOp::Write`].
+    pub fua: bool,
+    /// Whether the operator has declared that the drive's cache survives a power loss.
+    pub power_loss_protected: bool,
 }
 
 /// The outcome of an [`IoOp`].
@@ -136,8 +143,10 @@ pub enum Event {
         /// Percentage of the drive's extents. Values above 100 count as 100.
         percent: u8,
     },
-    /// Configures the I/O timeout and discards. It may arrive while the drive is being mounted.
+    /// Applies the device's settings. It may arrive while the drive is being mounted.
     Device(DeviceSettings),
+    /// The drive had no volatile cache when it was mounted, and has one now. This holds until the next mount.
+    CacheEnabled,
     /// Configures the scrub, which is disabled until this event arrives.
     Scrub {
         /// Time for one pass over the whole data zone. Zero disables the scrub.

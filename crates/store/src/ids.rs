@@ -72,6 +72,13 @@ pub struct BlockRef {
     pub block: u32,
 }
 
+impl BlockRef {
+    /// Returns the index of the block within the data zone.
+    pub fn data_index(self) -> u64 {
+        u64::from(self.physical.0) * u64::from(proto::limits::BLOCKS_PER_EXTENT) + u64::from(self.block)
+    }
+}
+
 /// Returns the indexes of the blocks that are set in a 16-block mask, in ascending order.
 pub fn blocks_in(mask: u16) -> impl Iterator<Item = u32> {
     (0..u16::BITS).filter(move |block| mask >> block & 1 == 1)

@@ -8,6 +8,7 @@
 //! - I/Os complete in any order.
 //! - Killing the process keeps every completed write, and any subset of the sectors in flight.
 //! - A power loss keeps any subset of the unflushed sectors, and may tear sectors in flight.
+//! - A completed FUA write is durable, but does nothing for other writes.
 //! - A discard acts like a write of garbage.
 //! - Rewriting a sector with identical bytes never damages it.
 
@@ -37,6 +38,7 @@ enum Pending {
     Write {
         first: u64,
         blocks: u64,
+        fua: bool,
     },
     Discard {
         first: u64,
@@ -87,6 +89,10 @@ impl Medium {
     /// Returns true if the drive has a volatile write cache.
     pub fn is_volatile(&self) -> bool {
         self.volatile
+    }
+    /// Turns on a volatile write cache.
+    pub fn enable_cache(&mut self) {
+        self.volatile = true;
     }
     /// Returns the I/Os in flight, oldest first.
     pub fn in_flight(&self) -> impl Iterator<Item = IoId> + '_ {
@@ -147,7 +153,7 @@ impl Medium {
             IoOp::Read { offset, blocks } => {
                 Pending::Read { first: self.sector(offset, u64::from(blocks)), blocks }
             }
-            IoOp::Write { offset, pieces } => {
+            IoOp::Write { offset, pieces, fua } => {
                 let blocks = pieces.iter().map(|p| p.blocks() as u64).sum();
                 let first = self.sector(offset, blocks);
                 let mut at = first;
@@ -157,7 +163,7 @@ impl Medium {
                         at += 1;
                     }
                 }
-                Pending::Write { first, blocks }
+                Pending::Write { first, blocks, fua }
             }
             IoOp::Discard { offset, blocks } => {
                 let (blocks, garbage) = (u64::from(blocks), Payload::copy_of(&DISCARDED));
@@ -183,10 +189,14 @@ impl Medium {
         }
         match pending {
             Pending::Read { first, blocks } => self.complete_read(first, blocks),
-            Pending::Write { first, blocks } | Pending::Discard { first, blocks } => {
+            Pending::Write { first, blocks, .. } | Pending::Discard { first, blocks } => {
                 self.stamp += 1;
+                let mut fua = matches!(pending, Pending::Write { fua: true, .. });
+                if fua && let Some(ignored_flush) = &mut self.ignored_flush {
+                    (*ignored_flush, fua) = (self.stamp, false);
+                }
                 for at in first..first + blocks {
-                    self.complete_sector(io, at);
+                    self.complete_sector(io, at, fua);
                 }
                 if matches!(pending, Pending::Write { .. }) { IoResult::Written } else { IoResult::Discarded }
             }
@@ -200,7 +210,7 @@ impl Medium {
         }
     }
 
-    /// From now on, reports flushes as successful without performing them.
+    /// From now on, reports flushes as successful without performing them, and ignores FUA.
     pub fn ignore_flushes(&mut self) {
         self.ignored_flush.get_or_insert_default();
     }
@@ -305,12 +315,12 @@ impl Medium {
         assert!(writes.iter().all(|write| write.stamp.is_some()), "two writes in flight on sector {at}");
         writes.push(SectorWrite { io, stamp: None, bytes });
     }
-    fn complete_sector(&mut self, io: IoId, at: u64) {
+    fn complete_sector(&mut self, io: IoId, at: u64, fua: bool) {
         self.unreadable.remove(&at);
         let writes = self.unflushed.get_mut(&at).expect("in flight on this sector");
         let copy = writes.iter_mut().rfind(|write| write.io == io).expect("this write's copy");
         copy.stamp = Some(self.stamp);
-        if !self.volatile {
+        if fua || !self.volatile {
             let bytes = copy.bytes.clone();
             self.unflushed.remove(&at);
             self.make_durable(at, &bytes);
@@ -395,7 +405,10 @@ mod tests {
         Payload::copy_of(&[fill; BLOCK])
     }
     fn write(medium: &mut Medium, io: u64, at: u64, fill: u8) {
-        medium.submit(IoId(io), IoOp::Write { offset: at * BLOCK as u64, pieces: vec![page(fill)] });
+        medium.submit(
+            IoId(io),
+            IoOp::Write { offset: at * BLOCK as u64, pieces: vec![page(fill)], fua: false },
+        );
     }
 
     #[test]
@@ -427,6 +440,17 @@ mod tests {
             medium.power_loss(&mut |_| 0);
             assert_eq!(medium.get(0, 1), page(u8::from(!ignored)));
         }
+    }
+
+    #[test]
+    fn fua_protects_only_its_own_write() {
+        let mut medium = Medium::new(1 << 20, true);
+        write(&mut medium, 1, 0, 1);
+        medium.complete(IoId(1));
+        medium.submit(IoId(2), IoOp::Write { offset: 4096, pieces: vec![page(2)], fua: true });
+        medium.complete(IoId(2));
+        medium.power_loss(&mut |_| 0);
+        assert_eq!((medium.get(0, 1), medium.get(4096, 1)), (page(0), page(2)));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::format::page::{ReplicaRecord, Zone, record_page_of, table_page_of};
 use crate::ids::{BlockRef, PhysicalExtent, ReplicaIndex};
 use crate::journal::Journal;
 use crate::journal::index::Index;
-use crate::journal::overlay::{Block, Overlay};
+use crate::journal::overlay::{Block, Content, Overlay};
 use crate::replica::records::Records;
 use crate::space::table::Table;
 use proto::message::Scope;
@@ -149,6 +149,9 @@ impl Disk {
     pub fn insert_block(&mut self, physical: PhysicalExtent, block: Block) {
         let seq = block.seq;
         self.bad_blocks.remove(physical, u32::from(block.block));
+        if block.content == Content::Data {
+            self.journal.get_mut(seq).blocks.push((physical, block.block));
+        }
         let replaced = self.overlay.insert(physical, block);
         self.journal.block_added(seq, replaced);
     }

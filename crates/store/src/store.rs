@@ -52,6 +52,8 @@ pub struct Store {
     on_loss: OnLoss,
     /// True once metad has confirmed this mount, or an earlier mount in the same boot.
     pub(crate) trusted: bool,
+    /// The bytes of data that have been written to replicas since the mount, each counted once.
+    pub(crate) data_bytes: u64,
     pub(crate) watermarks: WatermarkWriter,
     pub(crate) allocator: Allocator,
     pub(crate) reclaimer: Reclaimer,
@@ -82,11 +84,13 @@ impl Store {
 
     fn mount(params: MountParams, on_loss: OnLoss) -> Store {
         let mut cx = Context::new(params.now, params.cluster);
+        cx.durability.set_volatile_cache(params.volatile_cache);
         Store {
             recovery: Some(Box::new(Recovery::start(&mut cx, params, on_loss))),
             cx,
             on_loss,
             trusted: false,
+            data_bytes: 0,
             watermarks: WatermarkWriter::default(),
             allocator: Allocator::new(),
             reclaimer: Reclaimer::default(),
@@ -130,6 +134,12 @@ impl Store {
             Event::Device(settings) => {
                 self.watchdog.set_timeout(settings.io_timeout);
                 self.discarder.set_policy(settings.discard);
+                self.cx.durability.configure(settings);
+            }
+            Event::CacheEnabled => {
+                self.cx.durability.set_volatile_cache(true);
+                // The latest writes may have been acknowledged as durable although they went to the cache.
+                self.cx.flusher.request();
             }
             Event::Scrub { period } => self.scrubber.set_period(&self.cx, period),
             Event::Close => self.on_close(),
@@ -185,6 +195,7 @@ impl Store {
         if cx.intake.take_seal_request() {
             self.seal_batches();
         }
+        self.cx.complete_durable_requests();
         self.cx.start_flush_if_due();
         self.write_index_chunk();
         self.checkpointer.advance(&mut self.cx, self.scrubber.position());
@@ -192,7 +203,19 @@ impl Store {
         if self.cx.phase == Phase::Running && self.cx.disk().superblock.needs_confirmation_write() {
             self.cx.write_superblock(self.scrubber.position(), |_| ());
         }
+        if self.cx.phase == Phase::Running
+            && self.is_cache_unrecorded()
+            && !self.cx.disk().superblock.is_writing()
+        {
+            self.cx.write_superblock(self.scrubber.position(), |superblock| superblock.write_through = false);
+        }
         self.advance_close();
+    }
+
+    /// Returns true if a cache was enabled during this mount, and the superblock does not show it yet. The setting
+    /// may not survive a power loss, so the next mount depends on the superblock to put the branches in doubt.
+    fn is_cache_unrecorded(&self) -> bool {
+        self.cx.durability.has_volatile_cache() && self.cx.disk().superblock.current().write_through
     }
 
     fn on_io(&mut self, io: IoId, result: IoResult) {
@@ -225,7 +248,8 @@ impl Store {
             }
             (Job::Superblock, _) => {
                 cx.disk_mut().superblock.on_written(stamp);
-                cx.flusher.request_if(cx.is_under_pressure() || cx.phase.is_closing());
+                let urgent = cx.is_under_pressure() || cx.phase.is_closing() || self.is_cache_unrecorded();
+                self.cx.flusher.request_if(urgent);
             }
             (Job::Flush, _) => self.on_flushed(),
         }
@@ -279,6 +303,7 @@ impl Store {
     fn on_flushed(&mut self) {
         let cx = &mut self.cx;
         let flush = cx.flusher.complete();
+        cx.durability.on_flushed(cx.now.since(flush.submitted_at));
         cx.intake.clear_stall();
         cx.broadcast(Reply::FlushDone { drive: cx.drive(), flush: flush.number });
         for to in flush.requests {
@@ -305,7 +330,7 @@ impl Store {
         let flushed = if early { u64::MAX } else { disk.journal.flushed() };
         if let Some((number, bytes)) = disk.index.start_write(flushed, disk.superblock.current().tail_chunk) {
             let offset = disk.layout.chunk(number);
-            self.cx.submit(Job::IndexChunk(number), IoOp::Write { offset, pieces: vec![bytes] });
+            self.cx.submit(Job::IndexChunk(number), IoOp::Write { offset, pieces: vec![bytes], fua: false });
         }
     }
 

@@ -80,6 +80,10 @@ pub struct Usage {
     pub journal_used: u64,
     /// Size of the journal in pages.
     pub journal_capacity: u64,
+    /// Bytes of data written to replicas since the mount. Headers, writeback and metadata do not count.
+    pub data_bytes: u64,
+    /// True if completed writes are durable without a flush.
+    pub write_through: bool,
     /// Blocks that are in the journal and not yet written back.
     pub overlay_blocks: usize,
     /// Operations that are waiting for a batch, a lock or a large write.
@@ -409,6 +413,8 @@ impl Store {
 
             journal_used: disk.journal.used(),
             journal_capacity: disk.journal.capacity(),
+            data_bytes: self.data_bytes,
+            write_through: self.cx.durability.is_write_through(),
             overlay_blocks: disk.overlay.len(),
             waiting: self.cx.intake.len(),
             bad_blocks: disk.bad_blocks.len(),

@@ -347,6 +347,9 @@ pub struct Ack {
     /// The time from the store's admission of the write to its completion, in microseconds. It includes no network
     /// delay.
     pub service_micros: u32,
+    /// Whether this write, and every write that the drive has acknowledged before it, survives a power loss without a
+    /// flush. It is sent from feature level 3 on, and only if it holds for all acknowledgements of a frame.
+    pub durable: bool,
 }
 
 /// The state of a block in a view.
@@ -697,8 +700,11 @@ pub struct Hello {
     pub connection: crate::ids::ConnectionNumber,
     /// Reserved for authentication. It is always empty.
     pub auth: Vec<u8>,
-    /// In the response, the drives of the responding node.
+    /// In the response, the drives of the responding shard.
     pub drives: Vec<DriveHello>,
+    /// The sending shard. It is appended to the body only if the sender has several.
+    #[serde(skip)]
+    pub shard: crate::ShardId,
 }
 
 /// The owner recorded on a drive, for the error message when a different node tries to mount it.

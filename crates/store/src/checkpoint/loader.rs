@@ -7,7 +7,7 @@
 use crate::background::bad_blocks::BadBlockReporter;
 use crate::context::{Context, Job};
 use crate::event::{Failure, IoOp, IoResult};
-use crate::ids::{BlockRef, PhysicalExtent};
+use crate::ids::BlockRef;
 use crate::journal::overlay::{Block, Content};
 use crate::read::MEDIA_ERRORS;
 use crate::state::Disk;
@@ -22,8 +22,8 @@ const QUEUE_DEPTH: usize = 2;
 /// How often an unreadable block is retried before it counts as bad.
 const MAX_RETRIES: u8 = 3;
 
-/// A block that has yet to be read. Values sort by journal position.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+/// A block that has yet to be read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PendingLoad {
     position: u64,
     at: BlockRef,
@@ -65,43 +65,31 @@ impl Loader {
     }
 
     /// Starts loading the slice that begins with batch `first` and ends with `last` at the latest. Returns
-    /// the batch after the slice, and the slice's extents in ascending order.
-    pub fn start_slice(
-        &mut self,
-        cx: &mut Context,
-        first: u64,
-        last: u64,
-    ) -> (u64, VecDeque<PhysicalExtent>) {
+    /// the batch after the slice, and the slice's blocks in the order of the data zone.
+    pub fn start_slice(&mut self, cx: &mut Context, first: u64, last: u64) -> (u64, VecDeque<BlockRef>) {
         assert!(self.is_idle(), "the previous slice is still loading");
         let disk = cx.disk();
         let end = disk.journal.get(first).expect("the batch is in the ring").position + disk.layout.slice();
         let in_slice = |seq: &u64| disk.journal.get(*seq).is_some_and(|batch| batch.position < end);
         let last = (first..=last).take_while(in_slice).last().unwrap_or(last);
-        let (mut extents, mut pending) = (Vec::new(), Vec::from(std::mem::take(&mut self.pending)));
+        let mut pending = Vec::from(std::mem::take(&mut self.pending));
         for seq in first..=last {
             let Some(batch) = disk.journal.get(seq).filter(|batch| batch.live > 0) else { continue };
-            extents.extend(&batch.extents);
-            for &physical in &batch.extents {
-                let blocks = disk
-                    .overlay
-                    .blocks_of(physical)
-                    .filter(|block| block.seq == seq && block.needs_writeback());
-                pending.extend(blocks.map(|block| PendingLoad {
-                    position: block.position,
-                    at: block.reference(physical),
-                    failures: 0,
-                }));
-            }
+            pending.extend(batch.blocks.iter().filter_map(|&(physical, block)| {
+                let at = BlockRef { seq, physical, block: block.into() };
+                let block = disk.current_block(at).filter(|block| block.needs_writeback())?;
+                Some(PendingLoad { position: block.position, at, failures: 0 })
+            }));
         }
-        extents.sort_unstable();
-        extents.dedup();
-        // A batch lists an extent once per entry, so a block may have been added more than once.
-        pending.sort_unstable();
+        // A batch lists a block twice if it wrote that block twice.
+        pending.sort_unstable_by_key(|load| load.position);
         pending.dedup();
+        let mut blocks: Vec<BlockRef> = pending.iter().map(|load| load.at).collect();
+        blocks.sort_unstable_by_key(|at| at.data_index());
         self.pending = pending.into();
         self.release();
         self.submit_reads(cx);
-        (last + 1, extents.into())
+        (last + 1, blocks.into())
     }
 
     pub fn submit_reads(&mut self, cx: &mut Context) {

@@ -26,7 +26,7 @@ use crate::format::page::{
 use crate::ids::{BlockRef, PhysicalExtent, SlotIndex};
 use crate::space::table::Allocation;
 use crate::state::Disk;
-use proto::{PageBuf, Payload, Span, Time};
+use proto::{PageBuf, Span, Time};
 use std::collections::VecDeque;
 
 /// A checkpoint starts at most this long after the journal became non-empty.
@@ -37,10 +37,11 @@ const IDLE_DELAY: Span = Span::secs(2);
 const RETRY_INTERVAL: Span = Span::millis(10);
 /// Under pressure, a checkpoint covers only this fraction of the ring, so that waiting writes resume sooner.
 const PRESSURE_FRACTION: u64 = 8;
-/// Maximum checkpoint writes in flight. More would delay the journal's writes.
-const QUEUE_DEPTH: usize = 4;
-/// The same limit when the journal's writes are waiting for the checkpoint anyway.
-const URGENT_QUEUE_DEPTH: usize = 24;
+/// A checkpoint submits this many writes at once, and waits for all of them. The kernel then notifies the device once
+/// and needs few interrupts, which halves its CPU time per write. Longer bursts would delay the journal's writes.
+const BURST_WRITES: usize = 32;
+/// The number of bursts in flight when the journal's writes are waiting for the checkpoint anyway.
+const URGENT_BURSTS: usize = 2;
 /// Pages that a checkpoint may write per page that guests journal. Tying the two rates together spreads the
 /// work evenly, instead of stalling guests in bursts.
 const BUDGET_PER_PAGE: u64 = 1;
@@ -69,8 +70,8 @@ struct WritebackProgress {
     last: u64,
     /// The journal position at which the checkpoint may end early under pressure.
     early_end: u64,
-    /// The extents of the current slice that remain to be written, in ascending order.
-    extents: VecDeque<PhysicalExtent>,
+    /// The blocks of the current slice that remain to be written, in the order of the data zone.
+    blocks: VecDeque<BlockRef>,
 }
 
 /// Runs checkpoints and paces them against guest writes.
@@ -92,8 +93,8 @@ pub(crate) struct Checkpointer {
     start_by: Option<Time>,
     /// The earliest start of the next checkpoint, after one that made no progress.
     retry_at: Option<Time>,
-    /// A buffer that writeback reuses to avoid allocations.
-    scratch: Vec<(BlockRef, Payload)>,
+    /// True while the current event is submitting a burst.
+    in_burst: bool,
 }
 
 /// Returns true during a shutdown, which needs no checkpoint unless queued entries are waiting for room.
@@ -143,7 +144,7 @@ impl Checkpointer {
             return;
         }
         self.loader.submit_reads(cx);
-        self.out_of_budget = false;
+        (self.out_of_budget, self.in_burst) = (false, false);
         // Each stage stores its successor, or itself if it has to wait, and returns true in the first case.
         while match std::mem::take(&mut self.stage) {
             Stage::Idle => self.start_if_due(cx),
@@ -158,11 +159,15 @@ impl Checkpointer {
         let journal = &cx.disk().journal;
         let urgent =
             cx.intake.is_stalled() || journal.used() * 8 > journal.capacity() * 7 || journal.index_lags();
-        if self.in_flight >= if urgent { URGENT_QUEUE_DEPTH } else { QUEUE_DEPTH } {
+        let depth = if urgent { URGENT_BURSTS * BURST_WRITES } else { BURST_WRITES };
+        // A burst begins only when there is room and budget for all of it.
+        let needed = if self.in_burst { 1 } else { BURST_WRITES };
+        if self.in_flight + needed > depth {
             return false;
         }
-        self.out_of_budget = !urgent && self.budget == 0 && !self.guests_paused(cx.now);
-        !self.out_of_budget
+        self.out_of_budget = !urgent && self.budget < needed as u64 && !self.guests_paused(cx.now);
+        self.in_burst = !self.out_of_budget;
+        self.in_burst
     }
 
     fn on_write_submitted(&mut self, pages: u64) {
@@ -193,16 +198,16 @@ impl Checkpointer {
             (journal.flushed(), start + (journal.capacity() / PRESSURE_FRACTION).max(1))
         };
         self.stage =
-            Stage::Writeback(WritebackProgress { next: first, last, early_end, extents: VecDeque::new() });
+            Stage::Writeback(WritebackProgress { next: first, last, early_end, blocks: VecDeque::new() });
         true
     }
 
     fn advance_writeback(&mut self, cx: &mut Context, mut progress: WritebackProgress) -> bool {
         while self.loader.is_idle() {
-            while !progress.extents.is_empty() && self.may_write(cx) {
-                self.write_back_next(cx, &mut progress.extents);
+            while !progress.blocks.is_empty() && self.may_write(cx) {
+                self.write_back_next(cx, &mut progress.blocks);
             }
-            if !progress.extents.is_empty() || progress.next > progress.last {
+            if !progress.blocks.is_empty() || progress.next > progress.last {
                 break;
             }
             // Checked for each slice, because the pressure may have begun after the checkpoint did.
@@ -212,9 +217,9 @@ impl Checkpointer {
                 progress.last = progress.next - 1;
                 break;
             }
-            (progress.next, progress.extents) = self.loader.start_slice(cx, progress.next, progress.last);
+            (progress.next, progress.blocks) = self.loader.start_slice(cx, progress.next, progress.last);
         }
-        let submitted = progress.extents.is_empty() && progress.next > progress.last && self.loader.is_idle();
+        let submitted = progress.blocks.is_empty() && progress.next > progress.last && self.loader.is_idle();
         let written = submitted && self.in_flight == 0;
         if !written || cx.flusher.has_unflushed_writeback() {
             if written {
@@ -266,7 +271,7 @@ impl Checkpointer {
         seal_page(&mut buffer, zone, disk.drive, u64::from(page), PageHeader { sequence, last_batch });
         let offset = disk.layout.page(zone, u64::from(page), copy);
         self.on_write_submitted(1);
-        cx.submit(Job::Page(zone, page), IoOp::Write { offset, pieces: vec![buffer.freeze()] });
+        cx.submit(Job::Page(zone, page), IoOp::Write { offset, pieces: vec![buffer.freeze()], fua: false });
     }
 
     /// Submits the superblock with the new tail. The room becomes usable when that write is flushed.

@@ -53,7 +53,7 @@ impl SuperblockState {
     /// Returns the I/O that writes the update in progress.
     pub fn write_op(&self) -> IoOp {
         let (next, _) = self.update.as_ref().expect("an update is in progress");
-        IoOp::Write { offset: Layout::superblock(1 - self.copy), pieces: vec![next.encode()] }
+        IoOp::Write { offset: Layout::superblock(1 - self.copy), pieces: vec![next.encode()], fua: false }
     }
 
     pub fn on_written(&mut self, stamp: u64) {

@@ -103,11 +103,12 @@ impl Index {
     /// Takes the next chunk to write, if all its batches are flushed and it would not overwrite chunk `from`,
     /// where the flushed superblock starts. One chunk is written at a time.
     pub fn start_write(&mut self, flushed: u64, from: u64) -> Option<(u64, Payload)> {
-        if self.in_flight {
+        // This runs after every event, and a full ring has hundreds of chunks. They are written in order.
+        if self.in_flight || self.full.back()?.bytes.is_none() {
             return None;
         }
-        let capacity = self.capacity;
-        let chunk = self.full.iter_mut().find(|chunk| chunk.bytes.is_some())?;
+        let (capacity, written) = (self.capacity, self.full.partition_point(|chunk| chunk.bytes.is_none()));
+        let chunk = &mut self.full[written];
         if chunk.last > flushed || chunk.number >= from + capacity {
             return None;
         }
@@ -117,16 +118,13 @@ impl Index {
     /// Records the completion of a chunk's write.
     pub fn on_written(&mut self, number: u64, stamp: u64) {
         self.in_flight = false;
-        if let Some(chunk) = self.full.iter_mut().find(|chunk| chunk.number == number) {
+        if let Some(chunk) = self.full.iter_mut().rfind(|chunk| chunk.number == number) {
             chunk.stamp = Some(stamp);
         }
     }
     /// Returns the last batch in the chunks that are durable once all writes up to stamp `mark` are flushed.
     pub fn last_durable_batch(&self, mark: u64) -> Option<u64> {
-        self.full
-            .iter()
-            .take_while(|chunk| chunk.stamp.is_some_and(|s| s <= mark))
-            .last()
-            .map(|chunk| chunk.last)
+        let durable = self.full.partition_point(|chunk| chunk.stamp.is_some_and(|stamp| stamp <= mark));
+        Some(self.full[durable.checked_sub(1)?].last)
     }
 }

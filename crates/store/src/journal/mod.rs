@@ -39,8 +39,8 @@ pub struct Batch {
     pub live: u32,
     /// The oldest batch with a block that this batch supersedes. It must stay until this batch is flushed.
     pub oldest_superseded: u64,
-    /// The physical extents that the batch's blocks belong in.
-    pub extents: Vec<PhysicalExtent>,
+    /// The destinations of the batch's data blocks, each as a physical extent and an index within it.
+    pub blocks: Vec<(PhysicalExtent, u8)>,
     /// The batch's operations, until it is applied.
     pub ops: Vec<Op>,
     /// True once the write of the batch has completed.

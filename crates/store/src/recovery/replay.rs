@@ -674,10 +674,6 @@ fn fill_overlay(
             disk.note_version(physical, version);
         }
         for block in blocks.drain(..) {
-            let batch_extents = &mut disk.journal.get_mut(block.seq).extents;
-            if batch_extents.last() != Some(&physical) {
-                batch_extents.push(physical);
-            }
             if block.content != Content::Data {
                 dataless.push(block.reference(physical));
             }

@@ -13,7 +13,8 @@
 //! be lost when the process crashes.
 //!
 //! An acknowledgement does not mean that a write is durable. The write survives a crash of the process, but
-//! may be lost in a power failure until the drive has been flushed.
+//! may be lost in a power failure until the drive has been flushed. A write-through drive is the exception, and
+//! marks its acknowledgements as durable.
 
 use crate::context::{Context, Job, Phase, ReplyTo};
 use crate::event::{Effect, IoOp, Notice, Source};
@@ -26,7 +27,7 @@ use crate::state::Disk;
 use crate::store::Store;
 use crate::write::op::{Completion, Deferred, Op};
 use proto::BranchId;
-use proto::limits::BLOCK;
+use proto::limits::{BLOCK, EXTENT};
 use proto::message::{Ack, Reply};
 use proto::record::{RECORD_BYTES, RawRecord};
 
@@ -133,6 +134,7 @@ impl Store {
     fn write_batch(&mut self, position: u64, watermarks: &[RawRecord], size: BatchSize) {
         let cx = &mut self.cx;
         let mut ops = cx.intake.take_batch(size.ops);
+        let fua = replaces_flush(cx, &ops);
         let Disk { journal, index, superblock, layout, drive, .. } =
             cx.disk.as_mut().expect("the drive is mounted");
         let (seq, pages) = (journal.next_seq(), size.pages());
@@ -141,7 +143,7 @@ impl Store {
             mount_count: superblock.current().mount_count,
             position,
             prev: journal.crc(),
-            flushed: journal.flushed(),
+            flushed: cx.durability.synced(journal),
             payload_blocks: u32::try_from(size.blocks).expect("at most MAX_PAYLOAD_BLOCKS"),
         };
         let (header, crc) =
@@ -152,10 +154,9 @@ impl Store {
         let mut pieces = Vec::with_capacity(1 + ops.len());
         pieces.push(header);
         pieces.extend(ops.iter_mut().filter_map(|op| op.payload.take()));
-        let mut extents = Vec::with_capacity(ops.len());
-        extents.extend(ops.iter().map(|op| op.physical).filter(|physical| physical.is_some()));
         let large_writes = ops.iter().map(|op| u32::from(op.is_large())).sum();
-        journal.push(Batch { extents, ops, large_writes, ..batch });
+        journal.push(Batch { blocks: Vec::with_capacity(size.blocks), ops, large_writes, ..batch });
+        self.data_bytes += (size.blocks * BLOCK) as u64 + u64::from(large_writes) * EXTENT as u64;
         // A large write dirties up to two table pages: those of its new and its old physical extent.
         let work = pages + 2 * u64::from(large_writes);
         self.checkpointer.on_batch_sealed(cx.now, work, journal.capacity(), journal.used());
@@ -164,7 +165,10 @@ impl Store {
         }
         let offset = layout.journal(position);
         cx.flusher.add_dirty_bytes(pages * BLOCK as u64);
-        cx.submit(Job::Batch(seq), IoOp::Write { offset, pieces });
+        if fua {
+            cx.durability.on_fua_submitted(cx.now, seq);
+        }
+        cx.submit(Job::Batch(seq), IoOp::Write { offset, pieces, fua });
         // Seeded bug, enabled only in tests.
         if cx.bugs().ack_before_journal {
             self.acknowledge_early(seq);
@@ -174,6 +178,7 @@ impl Store {
     /// Applies and acknowledges every written batch that no longer waits for an earlier one.
     pub(crate) fn on_batch_written(&mut self, seq: u64) {
         self.cx.disk_mut().journal.on_written(seq);
+        self.cx.durability.on_batch_written(self.cx.now, seq);
         // Seeded bug, enabled only in tests.
         if self.cx.bugs().ack_without_prefix {
             self.acknowledge_early(seq);
@@ -186,6 +191,8 @@ impl Store {
                 position += op.blocks() as u64;
             }
             self.complete_ops(ops, seq);
+            // The next batch may not be durable.
+            self.cx.complete_durable_requests();
             // Try sealing again: a smaller batch may fit, or the attempt may request a flush that is needed.
             self.cx.intake.clear_stall();
         }
@@ -194,7 +201,7 @@ impl Store {
     /// Runs the completion actions of an applied batch. Each connection gets one frame of acknowledgements.
     fn complete_ops(&mut self, ops: Vec<Op>, seq: u64) {
         let mut acks: Vec<(Source, Vec<Ack>)> = Vec::new();
-        let drive = self.cx.drive();
+        let (drive, durable, count) = (self.cx.drive(), self.cx.durability.is_write_through(), ops.len());
         for op in ops {
             let ExtentKey { branch, chunk, .. } = entry::key_of(&op.raw);
             match op.completion {
@@ -209,10 +216,16 @@ impl Store {
                         chunk,
                         new_extents: extents,
                         service_micros,
+                        durable,
                     };
                     match acks.iter_mut().find(|(source, _)| *source == op.source) {
                         Some((_, list)) => list.push(ack),
-                        None => acks.push((op.source, vec![ack])),
+                        None => {
+                            // Usually one connection has sent the whole batch.
+                            let mut list = Vec::with_capacity(if acks.is_empty() { count } else { 1 });
+                            list.push(ack);
+                            acks.push((op.source, list));
+                        }
                     }
                 }
                 Completion::Done { token } => self.cx.reply(op.reply_to(token), Reply::Done),
@@ -257,6 +270,17 @@ impl Store {
         }
         self.complete_ops(early, seq);
     }
+}
+
+/// Returns true if a session waits to have one of `ops` flushed, and writing them as the next batch with FUA makes
+/// that flush unnecessary.
+fn replaces_flush(cx: &Context, ops: &[Op]) -> bool {
+    cx.durability.benefits_from_fua()
+        && (cx.durability.covers_sealed(&cx.disk().journal) || cx.bugs().fua_without_prefix)
+        && ops.iter().any(|op| cx.flusher.is_awaited(op.period))
+        // The data of a large write is outside the batch, and needs a flush anyway.
+        && cx.intake.large_count() == 0
+        && !ops.iter().any(Op::is_large)
 }
 
 /// Writes the entry units of a batch header.

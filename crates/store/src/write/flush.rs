@@ -2,7 +2,8 @@
 //!
 //! A flush covers only the writes that completed before it was submitted, and at most one flush is in flight.
 //! A flush starts when a session requests one, when another part needs one, or when unflushed writes have
-//! exceeded [`SELF_FLUSH_BYTES`] or [`SELF_FLUSH_AFTER`].
+//! exceeded [`SELF_FLUSH_BYTES`] or [`SELF_FLUSH_AFTER`]. A session's request needs no flush if the journal is
+//! [durable already](super::durability).
 
 use crate::context::ReplyTo;
 use crate::event::Source;
@@ -23,6 +24,7 @@ pub(crate) struct Flush {
     pub mark: u64,
     /// The last batch that had been applied at submission.
     pub upto: u64,
+    pub submitted_at: Time,
     /// The sessions' flush requests that this flush satisfies.
     pub requests: Vec<ReplyTo>,
 }
@@ -63,6 +65,26 @@ impl Flusher {
     /// Queues a session's flush request, which must cover the operations of admission period `period`.
     pub fn request_for_session(&mut self, to: ReplyTo, period: u64) {
         self.requests.push_back((period, to));
+    }
+
+    /// Returns true if a session's request waits for the operations of admission period `period`.
+    pub fn is_awaited(&self, period: u64) -> bool {
+        self.requests.back().is_some_and(|(newest, _)| period <= *newest)
+    }
+
+    /// Takes the oldest session request, if the operations that it must cover are applied.
+    pub fn take_request(&mut self, open_period: u64) -> Option<ReplyTo> {
+        self.requests.pop_front_if(|(period, _)| *period < open_period).map(|(_, to)| to)
+    }
+
+    pub fn has_requests(&self) -> bool {
+        !self.requests.is_empty()
+    }
+
+    /// Returns a new number for a pair of `FlushBegun` and `FlushDone` messages.
+    pub fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
     }
 
     pub fn on_source_closed(&mut self, source: Source) {
@@ -112,17 +134,14 @@ impl Flusher {
             || self.deadline() <= now
     }
 
-    /// Records the submission of a flush and returns its number. `dirty_since` is set if writes in flight
-    /// will need another flush.
-    pub fn start(&mut self, mark: u64, upto: u64, open_period: u64, dirty_since: Option<Time>) -> u64 {
-        self.last_number += 1;
-        (self.requested, self.dirty_since, self.dirty_bytes) = (false, dirty_since, 0);
-        let mut requests = Vec::new();
-        while let Some((_, to)) = self.requests.pop_front_if(|(period, _)| *period < open_period) {
-            requests.push(to);
-        }
-        self.in_flight = Some(Flush { number: self.last_number, mark, upto, requests });
-        self.last_number
+    /// Records the submission of a flush and returns its number. `uncovered` is true if writes in flight will
+    /// need another flush.
+    pub fn start(&mut self, now: Time, mark: u64, upto: u64, open_period: u64, uncovered: bool) -> u64 {
+        let number = self.next_number();
+        (self.requested, self.dirty_since, self.dirty_bytes) = (false, uncovered.then_some(now), 0);
+        let requests = std::iter::from_fn(|| self.take_request(open_period)).collect();
+        self.in_flight = Some(Flush { number, mark, upto, submitted_at: now, requests });
+        number
     }
 
     pub fn complete(&mut self) -> Flush {

@@ -4,7 +4,8 @@
 //! 2. The operation waits in the [`intake`] until the end of the event loop iteration.
 //! 3. [`commit`] seals the queued operations into a batch and writes it to the journal.
 //! 4. When that write and all earlier ones have completed, [`apply`] updates memory and acknowledges.
-//! 5. A later [`flush`] makes the batch durable, which allows a checkpoint to write it back.
+//! 5. A later [`flush`] makes the batch durable, which allows a checkpoint to write it back. Sessions need
+//!    not wait for it if [`durability`] knows that the batch is durable already.
 //!
 //! A *large write* covers a whole extent and bypasses the journal. Its data goes directly to a newly
 //! allocated physical extent, and its entry is queued only after that write has completed.
@@ -14,6 +15,7 @@
 pub mod admit;
 pub mod apply;
 pub mod commit;
+pub mod durability;
 pub mod entries;
 pub mod flush;
 pub mod intake;

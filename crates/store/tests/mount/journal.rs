@@ -314,3 +314,23 @@ fn writeback_waits_for_a_flush() {
     loads.extend(bench.loads());
     assert_eq!(loads.len(), 1, "after the flush the block is loaded for writeback");
 }
+
+#[test]
+fn writeback_is_submitted_in_bursts_and_merges_adjacent_blocks() {
+    let mut bench = Bench::with_replica_on(formatted(64 << 20, Some(32 << 20), true));
+    // Forty pairs of adjacent blocks, whose second blocks are written first.
+    for (seq, block) in (1..).zip((0..80).map(|i| i % 40 * 4 + 1 - i / 40)) {
+        assert_eq!(refusal(&bench.write(seq, block, 7, 1)), None);
+    }
+    assert_eq!(bench.request(2, scope(), Request::Flush), [Reply::Flushed]);
+    bench.now = bench.now + Span::secs(3);
+    let (mut event, mut bursts) = (Some(Event::Wake), Vec::new());
+    while let Some(next) = event {
+        bench.store.handle(bench.now, next);
+        bursts.push(bench.collect_effects().len());
+        let oldest = bench.medium.in_flight().next();
+        event = oldest.map(|io| Event::Io { io, result: bench.medium.complete(io) });
+    }
+    bursts.retain(|ios| *ios > 0);
+    assert_eq!(bursts, [1, 32, 8], "one read of the journal, and then one write for each pair");
+}

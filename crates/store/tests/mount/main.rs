@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod bench;
+mod durability;
 mod journal;
 mod large;
 

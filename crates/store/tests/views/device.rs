@@ -14,7 +14,7 @@ const WRITTEN: u32 = 64;
 fn configure(bench: &mut Bench, bytes_per_sec: u64) {
     let discard =
         bytes_per_sec.try_into().ok().map(|bytes_per_sec| DiscardPolicy { bytes_per_sec, delay: DELAY });
-    bench.event(Event::Device(DeviceSettings { io_timeout: TIMEOUT, discard }));
+    bench.event(Event::Device(DeviceSettings { io_timeout: TIMEOUT, discard, ..DeviceSettings::default() }));
 }
 
 /// Returns a drive on which logical extent `n` is stored in physical extent `n`.

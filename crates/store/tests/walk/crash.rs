@@ -36,6 +36,7 @@ impl World {
                 return Err("the mount does not finish".into());
             }
         }
+        self.configure()?;
         self.after_crash(existed, lost_power)
     }
 
@@ -73,7 +74,7 @@ impl World {
                     branch.watermarks.durable, self.session.durable
                 ));
             }
-            self.session.doubt |= power && self.medium.is_volatile();
+            self.session.doubt |= power && self.reports_cache();
             let may_have_ended = std::mem::take(&mut self.session.doubt_ending) && !power;
             if branch.in_doubt != self.session.doubt && !may_have_ended && (self.session.doubt || power) {
                 return Err(format!("in doubt: {} instead of {}", branch.in_doubt, self.session.doubt));

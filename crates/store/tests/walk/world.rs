@@ -62,6 +62,8 @@ pub struct World {
     pub settled: bool,
     /// True if the branch is a clone, so that zero and absent blocks differ.
     pub parent: bool,
+    /// True if the drive's cache survives a power loss, which only the operator's declaration tells the store.
+    declared: bool,
     pub trace: bool,
     pub connection: Connection,
     pub session: SessionModel,
@@ -132,7 +134,9 @@ impl World {
         let ring = 128 + 256 * (seed % 2);
         let size = (32 + ring + 20 + 10 + 6 + 16 * rng.random_range(30..50u64)) * 4096;
         let medium = formatted(size, Some(ring * 4096), volatile);
-        let store = Store::new(MountParams { volatile_cache: volatile, ..mount_params(size, 1, 1) });
+        let declared = !volatile && rng.random();
+        let store =
+            Store::new(MountParams { volatile_cache: volatile || declared, ..mount_params(size, 1, 1) });
         let mut world = World {
             rng,
             bugs,
@@ -153,6 +157,7 @@ impl World {
             mounted: false,
             settled: true,
             parent: seed % 3 == 2,
+            declared,
             trace: std::env::var("WALK_TRACE").is_ok(),
             connection: Connection::default(),
             session: SessionModel { epoch: Epoch(1), fenced: true, ..SessionModel::default() },
@@ -172,10 +177,14 @@ impl World {
     pub fn random(&mut self, bound: u64) -> u64 {
         self.rng.random_range(0..bound.max(1))
     }
+    /// Returns true if the kernel would report a volatile cache.
+    pub fn reports_cache(&self) -> bool {
+        self.medium.is_volatile() || self.declared
+    }
     pub fn remount(&mut self) {
         self.mounts += 1;
         let params = mount_params(self.medium.size(), self.boot, self.mounts);
-        let volatile_cache = self.medium.is_volatile();
+        let volatile_cache = self.reports_cache();
         self.store = Store::new(MountParams { now: self.now, volatile_cache, ..params });
         self.set_bugs();
         self.mounted = false;
@@ -306,11 +315,16 @@ impl World {
         }
         match frame.reply {
             Reply::Acks(acks) => {
-                for ack in acks {
+                for ack in &acks {
                     self.pending.retain(|pending| pending.record.version != ack.version);
                     self.model.acked(ack.version);
                 }
+                if acks.iter().any(|ack| ack.durable) {
+                    self.broadcast(&Reply::FlushBegun { drive: DRIVE, flush: 0 });
+                    self.broadcast(&Reply::FlushDone { drive: DRIVE, flush: 0 });
+                }
             }
+            Reply::FlushBegun { .. } | Reply::FlushDone { .. } => self.broadcast(&frame.reply),
             Reply::Refused { refusal, version } => self.refused(refusal, version)?,
             Reply::FenceReport(report) if frame.token == self.session.fence_token => {
                 self.session.fenced = true;
@@ -380,7 +394,7 @@ impl World {
         } else if self.store.is_serving() && !self.replicas.created {
             self.create()?;
         } else {
-            match self.random(105) {
+            match self.random(110) {
                 0..=21 => self.write_small()?,
                 22..=29 => self.write_large()?,
                 30..=35 => self.zero()?,
@@ -401,6 +415,8 @@ impl World {
                 99 => self.crash()?,
                 100..=101 => self.change_snapshots(),
                 102..=103 => self.deliver_list()?,
+                104..=107 => self.commit()?,
+                108 => self.enable_cache()?,
                 _ => self.fetch_sealed_view()?,
             }
         }
@@ -512,6 +528,24 @@ impl World {
         let (token, scope) = (self.token(), self.scope(0));
         self.send(self.source, token, scope, Request::Flush)
     }
+    /// Sends one or more writes with a flush right behind each, as a session does for a database.
+    fn commit(&mut self) -> Result<(), String> {
+        for _ in 0..1 + self.random(3) {
+            self.write_small()?;
+            self.flush()?;
+            for _ in 0..self.random(6) {
+                self.busy()?;
+            }
+        }
+        Ok(())
+    }
+    fn enable_cache(&mut self) -> Result<(), String> {
+        if self.reports_cache() || self.random(4) > 0 {
+            return Ok(());
+        }
+        self.medium.enable_cache();
+        self.event(Event::CacheEnabled)
+    }
     fn pass_time(&mut self) -> Result<(), String> {
         let span = match self.random(3) {
             0 => Span::millis(5),
@@ -608,8 +642,17 @@ impl World {
             return Ok(());
         }
         self.event(Event::Confirmed)?;
+        self.configure()
+    }
+    pub fn configure(&mut self) -> Result<(), String> {
         let discard = DiscardPolicy { bytes_per_sec: std::num::NonZeroU64::MAX, delay: Span::micros(100) };
-        self.event(Event::Device(DeviceSettings { io_timeout: Span(0), discard: Some(discard) }))
+        let (discard, power_loss_protected) = (Some(discard), self.declared);
+        self.event(Event::Device(DeviceSettings {
+            io_timeout: Span(0),
+            discard,
+            fua: true,
+            power_loss_protected,
+        }))
     }
     /// Seals the current generation if all writes are acknowledged and flushed, and usually retains it.
     fn seal(&mut self) {

@@ -2,10 +2,12 @@
 //!
 //! A drive announces every flush, including those it starts by itself, with a `FlushBegun` and a `FlushDone`
 //! message. A flush covers the writes that the drive had acknowledged when `FlushBegun` arrived. The flushed
-//! position of a drive rises only through such a pair of messages on one connection.
+//! position of a drive rises through such a pair of messages on one connection. It also rises through a *durable*
+//! acknowledgement, which a write-through drive sends, and which means the same as the pair right behind it.
 //!
 //! Flushing is driven by demand. In each round the session calls [`Flusher::begin_round`], declares
-//! everything that waits for a flush, and then calls [`Flusher::end_round`].
+//! everything that waits for a flush, and then calls [`Flusher::end_round`]. In addition, an *early*
+//! request follows a write that is about to need a flush, which saves a round trip.
 
 use super::window::WriteWindow;
 use crate::context::{Context, TICK};
@@ -17,6 +19,8 @@ use std::collections::VecDeque;
 
 /// The most flush requests in flight per drive.
 const MAX_IN_FLIGHT: usize = 2;
+/// The same limit for early requests. Further writes share the flushes that are demanded for them later.
+const MAX_EARLY_IN_FLIGHT: usize = 32;
 /// The delay after a drive has refused a flush.
 const REFUSED_RETRY: Span = Span::millis(200);
 
@@ -29,6 +33,15 @@ pub(crate) struct BegunFlush {
     pub covers: u64,
 }
 
+/// A flush request in flight.
+#[derive(Clone, Copy, Debug)]
+struct SentFlush {
+    token: Token,
+    /// The last sequence number at the time when the request was sent.
+    covers: u64,
+    early: bool,
+}
+
 #[derive(Clone, Debug, Default)]
 struct DriveFlushes {
     /// All writes up to this version that the drive was sent are flushed. `ZERO` if nothing is known.
@@ -36,9 +49,10 @@ struct DriveFlushes {
     begun: VecDeque<BegunFlush>,
     /// The newest write that something waits to have flushed, or 0.
     demand: u64,
-    /// The requests in flight, each with the last sequence number at the time it was sent.
-    requests: Vec<(Token, u64)>,
+    requests: Vec<SentFlush>,
     retry_after: Time,
+    /// The drive's latest acknowledgement was durable.
+    write_through: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -89,15 +103,35 @@ impl Flusher {
     /// Sends the requests that the demand calls for, and raises the durable watermark.
     pub fn end_round(&mut self, cx: &mut Context, window: &WriteWindow) {
         for drive in self.drives.keys() {
-            let state = &mut self.drives[drive];
-            let needed = state.demand > 0 && state.requests.iter().all(|&(_, covers)| covers < state.demand);
-            let allowed = cx.now >= state.retry_after && state.requests.len() < MAX_IN_FLIGHT;
-            if needed && allowed && cx.peers.is_reachable(drive) && !flushes_are_ignored(cx, drive) {
-                let token = cx.call_drive(drive, Purpose::Flush, Request::Flush);
-                state.requests.push((token, window.last_seq().max(1)));
+            let state = &self.drives[drive];
+            if state.demand > 0 && state.requests.iter().all(|sent| sent.covers < state.demand) {
+                self.request(cx, window, drive, false);
             }
         }
         self.raise_durable(cx, window);
+    }
+
+    /// Sends a flush request right behind the newest write, to the drives of `chunks` that will need one.
+    pub fn request_early(&mut self, cx: &mut Context, window: &WriteWindow, chunks: Option<&[ChunkIndex]>) {
+        let newest = window.last_seq();
+        for drive in drives_to_flush(cx, chunks).collect::<Vec<_>>() {
+            let state = &self.drives[drive];
+            let requested = state.requests.last().is_some_and(|sent| sent.covers == newest);
+            if !state.write_through && !requested && !self.has_flushed(window, drive, newest) {
+                self.request(cx, window, drive, true);
+            }
+        }
+    }
+
+    /// Sends a flush request, unless the drive cannot take one now.
+    fn request(&mut self, cx: &mut Context, window: &WriteWindow, drive: DriveIx, early: bool) {
+        let state = &mut self.drives[drive];
+        let limit = if early { MAX_EARLY_IN_FLIGHT } else { MAX_IN_FLIGHT };
+        let allowed = cx.now >= state.retry_after && state.requests.len() < limit;
+        if allowed && cx.peers.is_reachable(drive) && !flushes_are_ignored(cx, drive) {
+            let token = cx.call_drive(drive, Purpose::Flush, Request::Flush);
+            state.requests.push(SentFlush { token, covers: window.last_seq().max(1), early });
+        }
     }
 
     /// Raises the durable watermark to the lowest position among the required drives.
@@ -111,9 +145,7 @@ impl Flusher {
 
     /// Handles `FlushBegun`.
     pub fn begun(&mut self, cx: &Context, window: &WriteWindow, drive: DriveIx, number: u64) -> BegunFlush {
-        let unacknowledged = window.iter().find(|(_, write)| write.unacknowledged_on(cx, drive).is_some());
-        let flush =
-            BegunFlush { number, covers: unacknowledged.map_or(window.last_seq(), |(seq, _)| seq - 1) };
+        let flush = BegunFlush { number, covers: acknowledged_prefix(cx, window, drive) };
         self.drives[drive].begun.push_back(flush);
         flush
     }
@@ -129,13 +161,27 @@ impl Flusher {
         cx.flush_dirty = true;
     }
 
+    /// Handles the end of a frame of acknowledgements, after they have been applied to the window.
+    pub fn acknowledged(&mut self, cx: &mut Context, window: &WriteWindow, drive: DriveIx, durable: bool) {
+        let state = &mut self.drives[drive];
+        state.write_through = durable;
+        if durable && !flushes_are_ignored(cx, drive) {
+            state.flushed = state.flushed.max(window.version(acknowledged_prefix(cx, window, drive)));
+            // The durable watermark can wait for the next round.
+            cx.flush_dirty |= state.demand > 0;
+        }
+    }
+
     /// Handles the response to a flush request, which follows its `FlushDone`.
     pub fn responded(&mut self, cx: &mut Context, drive: DriveIx, token: Token, refused: bool) {
         let state = &mut self.drives[drive];
-        state.requests.retain(|(request, _)| *request != token);
+        // An early request may miss its write, if that write had to wait for a lock on the drive.
+        let early = state.requests.iter().any(|sent| sent.token == token && sent.early);
+        state.requests.retain(|sent| sent.token != token);
         if refused {
             state.retry_after = cx.now + REFUSED_RETRY;
-        } else if state.requests.is_empty()
+        } else if !early
+            && state.requests.is_empty()
             && state.demand > 0
             && Version::new(cx.epoch, state.demand) > state.flushed
         {
@@ -160,6 +206,12 @@ impl Flusher {
     pub fn assume_flushed(&mut self, cx: &Context, version: Version) {
         cx.peers.drives().for_each(|drive| self.drives[drive].flushed = version);
     }
+}
+
+/// The sequence number up to which the drive has acknowledged all writes that it was sent.
+fn acknowledged_prefix(cx: &Context, window: &WriteWindow, drive: DriveIx) -> u64 {
+    let unacknowledged = window.iter().find(|(_, write)| write.unacknowledged_on(cx, drive).is_some());
+    unacknowledged.map_or(window.last_seq(), |(seq, _)| seq - 1)
 }
 
 /// The drives that a guest's flush waits for: those with a required replica of these chunks, or of any chunk.

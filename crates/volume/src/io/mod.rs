@@ -7,15 +7,17 @@
 //! 3. [`backlog`] holds it until the links to its replicas have room.
 //! 4. [`credits`] makes sure that every drive has space for it.
 //! 5. [`window`] gives it a version, sends it to all replicas and collects their acknowledgements.
-//! 6. [`flush`] makes it durable, if the guest requests that.
+//! 6. [`flush`] makes it durable, if the guest requests that or [`flush_pattern`] expects it to.
 //!
-//! [`reads`] fetches blocks from one replica, and [`verify`] compares all replicas.
+//! [`reads`] fetches blocks from one replica, which [`read_load`] helps to choose. [`verify`] compares all replicas.
 
 pub(crate) mod backlog;
 pub(crate) mod credits;
 pub(crate) mod flush;
+pub(crate) mod flush_pattern;
 pub(crate) mod op;
 pub(crate) mod range_lock;
+pub(crate) mod read_load;
 pub(crate) mod reads;
 pub(crate) mod requests;
 pub(crate) mod split;

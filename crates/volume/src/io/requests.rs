@@ -13,6 +13,7 @@
 //! - A read completes only after all writes that overlapped it when its data arrived, and only under the
 //!   leases of all required replicas (`docs/internals/consistency.md#reads-and-leases`).
 
+use super::flush_pattern::FlushPattern;
 use super::op::{Op, OpKind, OpResult, Output, Owner};
 use super::range_lock::{Locker, RangeLock};
 use super::reads::{Part, to_read_pieces};
@@ -39,12 +40,16 @@ struct Request {
     splitter: Splitter,
     data: Option<WriteData>,
     fua: bool,
+    /// The guest is expected to flush when this write has completed.
+    precedes_flush: bool,
     /// A discard is only a hint: blocks that a drive has no space to discard are left unchanged.
     is_discard: bool,
     /// Operations that have ended have passed their locks on to the request.
     holds_locks: bool,
     response: Response,
     ops_in_progress: u32,
+    /// The operations that have been created, and have not been sent as writes.
+    ops_unsent: u64,
     error: Option<GuestError>,
     /// The request's newest write and its chunks, which a FUA request must flush.
     last_seq: u64,
@@ -122,10 +127,12 @@ impl Request {
             splitter,
             data,
             fua,
+            precedes_flush: false,
             is_discard,
             holds_locks: false,
             response,
             ops_in_progress: 0,
+            ops_unsent: 0,
             error: None,
             last_seq: 0,
             chunks: vec![],
@@ -164,6 +171,7 @@ impl Request {
             (PieceKind::Write, None) => unreachable!("a write has data"),
         };
         self.ops_in_progress += 1;
+        self.ops_unsent += 1;
         if self.fua && !self.chunks.contains(&piece.chunk) {
             self.chunks.push(piece.chunk);
         }
@@ -200,6 +208,14 @@ pub(crate) fn push_empty<T>(results: &mut Vec<Vec<T>>) -> usize {
     results.len() - 1
 }
 
+/// Joins the results of a request's operations. Most requests have only one, whose allocation is reused.
+fn concat<T>(results: Vec<Vec<T>>) -> Vec<T> {
+    let mut results = results.into_iter();
+    let mut all = results.next().unwrap_or_default();
+    results.for_each(|result| all.extend(result));
+    all
+}
+
 /// A guest's flush, or a FUA request whose writes have been acknowledged.
 #[derive(Clone, Debug)]
 struct PendingFlush {
@@ -226,6 +242,7 @@ pub(crate) struct Requests {
     early: VecDeque<GuestRequest>,
     requests: Arena<RequestId, Request>,
     flushes: VecDeque<PendingFlush>,
+    pattern: FlushPattern,
     ops: Arena<OpId, Op>,
     lock: RangeLock,
     /// Requests that may create more operations.
@@ -308,12 +325,15 @@ impl Requests {
         } else if matches!(request.op, GuestOp::Flush) {
             let (up_to, reply) = (last_acknowledged, GuestReply::Done);
             self.flushes.push_back(PendingFlush { ticket, up_to, chunks: None, reply, locked: 0..0 });
+            self.pattern.on_flush();
             cx.flush_dirty = true;
         } else {
             match Request::new(cx, request) {
                 Err(error) => cx.complete(ticket, Err(error)),
                 Ok(request) if request.splitter.is_done() => cx.complete(ticket, Ok(GuestReply::Done)),
-                Ok(request) => {
+                Ok(mut request) => {
+                    let writes = matches!(request.response, Response::Written { .. });
+                    request.precedes_flush = writes && !request.fua && self.pattern.on_write();
                     let id = self.requests.insert(request);
                     self.split(cx, id);
                 }
@@ -428,6 +448,16 @@ impl Requests {
             self.split(cx, request);
         }
         self.ready.pop_front()
+    }
+
+    /// Records that an operation's write was sent. If it was the last write before a flush, returns the chunks whose
+    /// drives must then flush, where `None` means all.
+    pub fn write_sent(&mut self, id: OpId) -> Option<Option<&[ChunkIndex]>> {
+        let request = &mut self.requests[self.ops[id].request()?];
+        request.ops_unsent -= 1;
+        let is_last = request.ops_unsent == 0 && request.splitter.is_done();
+        (is_last && (request.fua || request.precedes_flush))
+            .then(|| request.fua.then_some(&request.chunks[..]))
     }
 
     /// Sets an operation aside until [`restart_stalled`](Self::restart_stalled). It keeps its lock.
@@ -617,8 +647,8 @@ impl Requests {
         let reply = match request.response {
             Response::Written { skipped_some: false } => GuestReply::Done,
             Response::Written { skipped_some: true } => GuestReply::PartlyDiscarded,
-            Response::Read(results) => GuestReply::Read(results.into_iter().flatten().collect()),
-            Response::Map(results) => GuestReply::Map(results.into_iter().flatten().collect()),
+            Response::Read(results) => GuestReply::Read(concat(results)),
+            Response::Map(results) => GuestReply::Map(concat(results)),
             Response::Verified { mut findings, bytes, .. } => {
                 findings.sort_unstable();
                 GuestReply::Verified { findings, bytes }

@@ -122,6 +122,9 @@ impl Session {
         }
         let write = NewWrite { chunk, range, generation: self.cx.generation, payload };
         self.window.send(&mut self.cx, Some(id), write, credited);
+        if let Some(chunks) = self.requests.write_sent(id) {
+            self.flusher.request_early(&mut self.cx, &self.window, chunks);
+        }
     }
 
     pub(super) fn probe_responded(&mut self, id: OpId, drive: DriveIx, response: ProbeResponse) {

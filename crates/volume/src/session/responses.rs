@@ -34,7 +34,7 @@ impl Session {
             return;
         }
         match frame.reply {
-            Reply::Acks(acks) => acks.iter().for_each(|ack| self.write_acknowledged(node, ack)),
+            Reply::Acks(acks) => self.writes_acknowledged(node, &acks),
             Reply::FlushBegun { drive, flush } if let Some(drive) = cx.peers.find_drive(node, drive) => {
                 self.flush_begun(drive, flush)
             }
@@ -111,7 +111,8 @@ impl Session {
         }
         match (call.purpose, reply) {
             (Purpose::Fetch(segment, slot), Reply::ReadDone { runs, checksums, payload }) => {
-                cx.peers.end_read(drive);
+                cx.peers.reads_mut(drive).end();
+                cx.peers.reads_mut(drive).measure(cx.now, call.since, segment.depth);
                 let data = ReadData { runs, checksums, payload };
                 let fetch = self.reads.received(cx, self.parents.as_mut(), segment, slot, &data);
                 self.deliver(fetch);
@@ -228,7 +229,7 @@ impl Session {
     }
 
     fn read_refused(&mut self, drive: DriveIx, segment: Segment, slot: Slot, refusal: Refusal) {
-        self.cx.peers.end_read(drive);
+        self.cx.peers.reads_mut(drive).end();
         // Each of these refusals makes the replica unreadable, so the retry goes to another one.
         match refusal {
             Refusal::NoDrive => self.cx.peers.set_serving(self.cx.now, drive, false),
@@ -271,7 +272,7 @@ impl Session {
     pub(super) fn call_lost(&mut self, call: Call) {
         match call.purpose {
             Purpose::Fetch(segment, _) => {
-                self.cx.peers.end_read(call.drive);
+                self.cx.peers.reads_mut(call.drive).end();
                 self.reads.stall(&mut self.cx, segment);
             }
             Purpose::Probe(op) => self.probe_responded(op, call.drive, ProbeResponse::Lost),

@@ -12,7 +12,17 @@ use proto::message::Ack;
 use proto::{ChunkIndex, NodeId, Refusal, Span, Version};
 
 impl Session {
-    pub(super) fn write_acknowledged(&mut self, node: NodeId, ack: &Ack) {
+    /// Handles a frame of acknowledgements, which all come from one drive.
+    pub(super) fn writes_acknowledged(&mut self, node: NodeId, acks: &[Ack]) {
+        acks.iter().for_each(|ack| self.write_acknowledged(node, ack));
+        let Some(last) = acks.last() else { return };
+        if let Some(drive) = self.cx.peers.find_drive(node, last.drive) {
+            self.flusher.acknowledged(&mut self.cx, &self.window, drive, last.durable);
+            self.cx.dirty |= last.durable && self.awaits_flushes();
+        }
+    }
+
+    fn write_acknowledged(&mut self, node: NodeId, ack: &Ack) {
         let drive = self.cx.peers.find_drive(node, ack.drive);
         let Some(drive) = drive.filter(|_| ack.branch == self.cx.branch) else { return };
         let Some((_, slot)) = self.window.awaited(&self.cx, drive, ack.version) else { return };
@@ -169,7 +179,14 @@ impl Session {
     pub(super) fn flush_done(&mut self, drive: DriveIx, number: u64) {
         self.flusher.done(&mut self.cx, drive, number);
         self.resync.flush_done(&self.cx, drive, number);
-        let awaited = self.resync.is_active() || self.seal.is_active() || self.jobs.has_job();
-        self.cx.dirty |= awaited || self.cx.phase != Phase::Serving;
+        self.cx.dirty |= self.awaits_flushes();
+    }
+
+    /// Whether anything other than the guest's requests may be waiting for a drive to flush.
+    fn awaits_flushes(&self) -> bool {
+        self.resync.is_active()
+            || self.seal.is_active()
+            || self.jobs.has_job()
+            || self.cx.phase != Phase::Serving
     }
 }

@@ -20,7 +20,12 @@ const CHUNK_BLOCKS: u64 = 4096;
 
 fn new_world(seed: u64) -> World {
     let chunks = vec![configuration(1, &[1, 2, 3], 100), configuration(1, &[2, 3, 4], 101)];
-    World::new(seed, 4, Metad::new(chunks))
+    let mut world = World::new(seed, 4, Metad::new(chunks));
+    // A third of the walks have a random subset of write-through drives.
+    for (bit, node) in world.nodes.values_mut().enumerate() {
+        node.drives[0].write_through = seed.is_multiple_of(3) && seed >> bit & 1 == 1;
+    }
+    world
 }
 
 /// Returns the index of the newest open session.

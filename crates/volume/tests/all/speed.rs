@@ -48,6 +48,7 @@ fn random_writes_at_depth_32() {
                                 chunk: record.chunk,
                                 new_extents: 0,
                                 service_micros: 0,
+                                durable: false,
                             };
                             acks[node.0 as usize - 1].push(ack);
                         } else if let Request::Credit { wanted, .. } = frame.request {

@@ -90,6 +90,8 @@ pub struct Drive {
     pub flush_wanted: Vec<(u64, u64, u64)>,
     /// Makes the drive start a flush without a request.
     pub self_flush: bool,
+    /// Makes the drive's contents stable with each write, and its acknowledgements durable.
+    pub write_through: bool,
     /// The service time that the drive reports in its acknowledgements.
     pub service_micros: u32,
     /// Makes the drive grant no credits.
@@ -429,6 +431,12 @@ impl Drive {
         if let Some(resync) = self.attempts.get_mut(&record.chunk.0) {
             resync.written.extend(record.range.first..record.range.end());
         }
+        if self.write_through {
+            (self.stable, self.older_stable) = (self.current.clone(), self.older.clone());
+            if let Some((cover, older, _)) = &mut self.flush {
+                (*cover, *older) = (self.current.clone(), self.older.clone());
+            }
+        }
         let ack = Ack {
             branch: BRANCH,
             drive,
@@ -436,6 +444,7 @@ impl Drive {
             chunk: record.chunk,
             new_extents: 0,
             service_micros: self.service_micros,
+            durable: self.write_through,
         };
         vec![ReplyFrame { token: 0, branch: BranchId(0), drive, reply: Reply::Acks(vec![ack]) }]
     }
