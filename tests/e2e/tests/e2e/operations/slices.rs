@@ -56,6 +56,10 @@ fn sliced_drive_is_one_drive_from_its_addition_to_its_removal() -> Result<()> {
     file.set_len(512 * MIB)?;
     cluster.refused("drive add --node n1 --yes --slices 3 sliced", "E2911")?;
     let id = replace(&cluster, only_drive(&cluster)?.string("id")?, "sliced", 2)?;
+    eventually(30, || {
+        ensure!(only_drive(&cluster)?["state"] == "up", "a slice is not confirmed yet");
+        Ok(())
+    })?;
     for (volume, pattern) in VOLUMES {
         cluster.create_volume(volume, "16MiB")?;
         let writes = [format!("write -P {pattern} 0 1M"), format!("write -P {pattern} 1M 4k")];
