@@ -191,16 +191,17 @@ impl Store {
     /// Returns true if the block is present in the view and its current state would survive a power loss.
     pub fn is_flushed_in(&self, branch: BranchId, chunk: ChunkIndex, block: u32, view: View) -> bool {
         let Some((disk, replica)) = self.locate(branch, chunk) else { return false };
-        let index = block % BLOCKS_PER_EXTENT;
+        let (index, durable) = (block % BLOCKS_PER_EXTENT, self.cx.durability.durable(&disk.journal));
         for (physical, entry) in disk.table.walk(disk.newest(replica, block / BLOCKS_PER_EXTENT)) {
             let seq = disk.overlay.get(physical, index).map(|block| block.seq);
             let present = seq.is_some() || entry.states.get(index) != Presence::Absent;
             if present && entry.generation <= newest_generation(view) {
                 if physical.is_marker() {
-                    return disk.table.marker_state(physical).seq <= disk.journal.flushed();
+                    return disk.table.marker_state(physical).seq <= durable;
                 }
-                return entry.allocation == Allocation::Owned
-                    && seq.is_none_or(|seq| seq <= disk.journal.flushed());
+                let allocated = entry.allocation == Allocation::Owned
+                    || disk.table.unflushed_allocation(physical).is_some_and(|seq| seq <= durable);
+                return allocated && seq.is_none_or(|seq| seq <= durable);
             }
         }
         false

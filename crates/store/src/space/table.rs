@@ -389,6 +389,10 @@ impl Table {
             "{physical:?} was written after being freed"
         );
     }
+    /// Returns the batch that allocated the extent, if that batch is not flushed. This takes linear time.
+    pub fn unflushed_allocation(&self, physical: PhysicalExtent) -> Option<u64> {
+        self.unflushed.iter().find(|(_, allocated)| *allocated == physical).map(|(seq, _)| *seq)
+    }
     /// Records that an entry of batch `seq` freed the extent.
     pub fn free(&mut self, physical: PhysicalExtent, seq: u64) {
         let entry = self.get_mut(physical);

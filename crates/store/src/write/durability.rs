@@ -47,6 +47,11 @@ impl Durability {
         self.uncached || self.settings.power_loss_protected
     }
 
+    /// Returns the newest applied batch that would survive a power loss.
+    pub fn durable(&self, journal: &Journal) -> u64 {
+        if self.is_write_through() { journal.applied() } else { self.synced(journal) }
+    }
+
     /// Returns true if all applied batches are durable without a flush.
     pub fn covers_applied(&self, journal: &Journal) -> bool {
         self.is_write_through() || journal.applied() <= self.last_fua
