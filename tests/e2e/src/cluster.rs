@@ -14,6 +14,8 @@ use std::time::Duration;
 const STATE_TIMEOUT_SECS: u64 = 120;
 /// The number of lines of each daemon's log that are printed after a failure.
 const LOG_TAIL_LINES: usize = 15;
+/// The environment variable with the number of shards per node for clusters that do not choose one.
+const SHARDS_VARIABLE: &str = "BLOCKD_TEST_SHARDS";
 
 /// The description of a cluster to start; see [`Host::cluster`].
 #[must_use]
@@ -24,17 +26,23 @@ pub struct ClusterBuilder {
     settings: Vec<String>,
     parent: Option<PathBuf>,
     sparse_zeroes: bool,
+    shards: Option<u8>,
 }
 
 impl ClusterBuilder {
     pub(crate) fn new(host: Host, nodes: u32) -> Self {
-        let drive_size = "512MiB".into();
-        ClusterBuilder { host, nodes, drive_size, settings: Vec::new(), parent: None, sparse_zeroes: false }
+        let (drive_size, settings) = ("512MiB".into(), Vec::new());
+        ClusterBuilder { host, nodes, drive_size, settings, parent: None, sparse_zeroes: false, shards: None }
     }
 
     /// Sets the size of each node's drive, such as `2GiB`.
     pub fn drive_size(self, size: &str) -> Self {
         ClusterBuilder { drive_size: size.into(), ..self }
+    }
+
+    /// Sets the number of shards of each node. The default is `BLOCKD_TEST_SHARDS`, or 1.
+    pub fn shards(self, count: u8) -> Self {
+        ClusterBuilder { shards: Some(count), ..self }
     }
 
     /// Adds a cluster setting, such as `down_out=10s`.
@@ -72,6 +80,9 @@ impl ClusterBuilder {
         if self.sparse_zeroes {
             up.env("BLOCKD_TEST_SPARSE_ZEROES", "1");
         }
+        let shards = self.shards.map(|count| count.to_string()).or(std::env::var(SHARDS_VARIABLE).ok());
+        // The default needs no option, which the `blockctl` of an earlier release would refuse.
+        up.args(shards.filter(|count| count != "1").map(|count| format!("--shards={count}")));
         up.args(self.settings).run()?;
         Ok(cluster)
     }
@@ -213,6 +224,24 @@ impl Cluster {
         let text = std::fs::read_to_string(&path)?;
         ensure!(text.contains(from), "{} does not contain {from}", path.display());
         Ok(std::fs::write(path, text.replacen(from, to, 1))?)
+    }
+
+    /// Sets the number of shards that a node runs from its next start on.
+    pub fn set_shards(&self, node: &str, count: u8) -> Result<()> {
+        let path = self.dir.join(node).join("blockd.toml");
+        let text = std::fs::read_to_string(&path)?;
+        let others: String =
+            text.split_inclusive('\n').filter(|line| !line.starts_with("shards =")).collect();
+        Ok(std::fs::write(path, format!("shards = {count}\n{others}"))?)
+    }
+
+    /// Returns a metric with the label `shard`, such as `blockd_shard_cpu_seconds_total`, by the shard's index.
+    pub fn shard_metric(&self, node: &str, name: &str) -> Result<Vec<f64>> {
+        let page = self.page(node, "/metrics")?;
+        let samples = page.lines().filter_map(|l| l.strip_prefix(name)?.strip_prefix('{')?.rsplit_once(' '));
+        let values: Vec<f64> = samples.map(|(_, value)| value.parse()).collect::<Result<_, _>>()?;
+        ensure!(!values.is_empty(), "{node} does not export the metric {name}");
+        Ok(values)
     }
 
     /// Returns a node's `/healthz` page, with its HTTP header.

@@ -24,7 +24,8 @@ struct Site {
 
 impl Site {
     fn start() -> Result<Site> {
-        let cluster = Host::shared()?.cluster(3).start()?;
+        // Each shard has a cache of its own, and the tests count the fetches of a node.
+        let cluster = Host::shared()?.cluster(3).shards(1).start()?;
         let open = |node, volume: &str| -> Result<Client> {
             Ok(Client::connect(&cluster.uri(node, volume).parse()?, Settings::default())?)
         };
