@@ -8,10 +8,11 @@ mod handshaker;
 mod links;
 pub mod listener;
 pub mod probe;
+mod records;
 mod stream;
 mod tls;
 
-pub use handshaker::{Handshaker, NbdClient};
+pub use handshaker::{Handshaker, NbdClient, Target};
 pub use links::{Links, PeerTraffic};
 pub use stream::{Socket, Stream};
 
