@@ -3,7 +3,7 @@
 use crate::common::fleet::{Fleet, HEARTBEAT_INTERVAL, create_request, drive};
 use meta::{AdminRefusal, AdminRequest, Op};
 use proto::compat::{Build, FeatureLevel, SUPPORTED};
-use proto::{BranchId, ChunkIndex, NodeId, Span};
+use proto::{BranchId, ChunkIndex, Configuration, NodeId, Span};
 
 fn live_copies(fleet: &Fleet, branch: BranchId, chunk: ChunkIndex) -> usize {
     let config = fleet.state.configuration(branch, chunk).expect("the chunk exists");
@@ -15,9 +15,15 @@ fn chunks_with_one_copy_get_their_replacements_first() {
     let mut fleet = Fleet::new(7);
     fleet.set("down_out", "20s");
     let branch = fleet.ready("v", 16 * 2000);
-    // Two members of the last chunk fail, so the order of the chunks is not the right one.
-    let last = fleet.state.configuration(branch, ChunkIndex(1999)).expect("the chunk exists");
-    let lost = [0, 1].map(|member| last.members[member].location.node.0);
+    // Two nodes fail that leave an earlier chunk with two copies and a later one with one.
+    let chunks = fleet.state.chunks(branch).expect("the volume exists");
+    let is_suitable = |pair: &[u32; 2]| {
+        let lost = |c: &Configuration| c.members.iter().filter(|m| pair.contains(&m.location.node.0)).count();
+        let mut losses = chunks.iter().map(|(_, config)| lost(&config)).filter(|&count| count > 0);
+        losses.next() == Some(1) && losses.any(|count| count == 2)
+    };
+    let mut pairs = (1..=7).flat_map(|a| (1..a).map(move |b| [a, b]));
+    let lost = pairs.find(is_suitable).expect("the chunks are on different sets of nodes");
     fleet.guest((1..=7).find(|n| !lost.contains(n)).expect("five nodes remain"), branch);
     fleet.resync_stalled = true;
     lost.into_iter().for_each(|n| fleet.kill(n));
@@ -29,7 +35,7 @@ fn chunks_with_one_copy_get_their_replacements_first() {
         )
     };
     let (single, double) = (with_copies(1), with_copies(2));
-    assert!(double.first().is_some_and(|first| first < &single[single.len().min(256) - 1]));
+    assert!(double[0] < single[0]);
     let placed = fleet.log.iter().find_map(|op| match op {
         Op::Place { items, .. } => Some(Vec::from_iter(items.iter().map(|item| item.chunk))),
         _ => None,
