@@ -10,6 +10,7 @@ use crate::leader::requests::{Decided, find_volume};
 use crate::leader::service::Service;
 use crate::state::MetaState;
 use crate::state::model::JobKind;
+use crate::state::pools::rules::Placements;
 use crate::state::pools::{Placement, PoolOp, PoolRefusal, PoolRequest, Registration};
 use proto::compat::FeatureLevel;
 use proto::{BranchId, DriveId, VolumeId};
@@ -184,8 +185,9 @@ fn bytes_misplaced(state: &MetaState, volume: VolumeId, placement: &Placement, o
 
 /// Warns of replicas that violate their volume's placement and that no job is moving. Volumes in the trash are left
 /// out, because they cannot be moved.
-pub(crate) fn misplaced_check(state: &MetaState) -> Option<HealthCheck> {
-    let volumes = state.misplaced_volumes().into_iter().filter_map(|volume| state.volumes().get(&volume));
+pub(crate) fn misplaced_check(state: &MetaState, placements: &Placements) -> Option<HealthCheck> {
+    let volumes =
+        state.misplaced_volumes(placements).into_iter().filter_map(|volume| state.volumes().get(&volume));
     let names: Vec<String> = volumes.map(|row| row.name.clone()).collect();
     Some(HealthCheck {
         health: Health::Warn,

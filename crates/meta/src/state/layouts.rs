@@ -62,28 +62,33 @@ impl LayoutRuns {
     }
 }
 
-/// The number of chunks by layout and branch. No count is zero.
+/// For each layout, the branches that have such chunks, in order, and how many each has. No count is zero. The branches
+/// are in a vector because a status reads up to a million of them, and a tree is several times slower to read.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Layouts(BTreeMap<Layout, BTreeMap<BranchId, u32>>);
+pub(crate) struct Layouts(BTreeMap<Layout, Vec<(BranchId, u32)>>);
 
 impl Layouts {
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Layout, &BTreeMap<BranchId, u32>)> {
-        self.0.iter()
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Layout, &[(BranchId, u32)])> {
+        self.0.iter().map(|(layout, branches)| (layout, branches.as_slice()))
     }
 
     pub(crate) fn add(&mut self, branch: BranchId, runs: LayoutRuns) {
         for (layout, chunks) in runs.0 {
-            *self.0.entry(layout).or_default().entry(branch).or_default() += chunks;
+            let branches = self.0.entry(layout).or_default();
+            match branches.binary_search_by_key(&branch, |(id, _)| *id) {
+                Ok(i) => branches[i].1 += chunks,
+                Err(i) => branches.insert(i, (branch, chunks)),
+            }
         }
     }
 
     pub(crate) fn remove(&mut self, branch: BranchId, runs: LayoutRuns) {
         for (layout, chunks) in runs.0 {
             let branches = self.0.get_mut(&layout).expect("counted before");
-            let count = branches.get_mut(&branch).expect("counted before");
-            *count -= chunks;
-            if *count == 0 {
-                branches.remove(&branch);
+            let i = branches.binary_search_by_key(&branch, |(id, _)| *id).expect("counted before");
+            branches[i].1 -= chunks;
+            if branches[i].1 == 0 {
+                branches.remove(i);
             }
             if branches.is_empty() {
                 self.0.remove(&layout);

@@ -96,8 +96,9 @@ impl MetaState {
             }
         }
         counts.sort_by_key(|(branch, ..)| *branch);
+        let mut rows = self.branches.iter();
         let survey = |counts: &[(BranchId, u8, u32)]| {
-            let (branch, row) = (counts[0].0, &self.branches[&counts[0].0]);
+            let (&branch, row) = rows.find(|(id, _)| **id == counts[0].0).expect("both are in order");
             let mut survey = Survey::new(row);
             counts.iter().for_each(|(_, good, chunks)| survey.count(row, *good, *chunks));
             (branch, row, survey)

@@ -19,6 +19,7 @@ use crate::leader::service::{ProposalKey, Service};
 use crate::state::MetaState;
 use crate::state::chunks::is_healthy;
 use crate::state::model::{Branch, Job, JobKind, JobState};
+use crate::state::pools::rules::Placements;
 use proto::limits::HEARTBEAT_INTERVAL;
 use proto::{BranchId, ChunkIndex, DriveId, JobId, MemberState, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -285,7 +286,7 @@ impl Service {
             return problem;
         }
         let drives: BTreeSet<DriveId> = state.drained_drives(kind).into_iter().collect();
-        let capacity = self.capacity_to_evacuate(state, &conditions, &drives);
+        let capacity = self.capacity_to_evacuate(state, &conditions, &drives, &Placements::of(state));
         if capacity.unplaceable > 0 {
             return format!(
                 "no other node has capacity for {}: add nodes or drives, or cancel the job",

@@ -9,6 +9,7 @@ use crate::leader::requests::nodes_and_zones;
 use crate::leader::service::Service;
 use crate::state::MetaState;
 use crate::state::chunks::is_healthy;
+use crate::state::pools::rules::Placements;
 use proto::{BranchId, DriveId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,15 +39,22 @@ impl Capacity {
     }
 }
 
+/// The branches to assess.
+#[derive(Clone, Copy)]
+pub(crate) enum Branches<'a> {
+    One(BranchId),
+    All(&'a Placements),
+}
+
 impl Service {
-    /// Assesses the chunks of one branch, or else of all branches, as if the `lost` drives were out. If `lost` is
-    /// empty, assesses the replicas that are missing now.
+    /// Assesses the branches as if the `lost` drives were out. If `lost` is empty,
+    /// assesses the replicas that are missing now.
     pub(crate) fn capacity_without(
         &self,
         state: &MetaState,
         conditions: &DriveConditions,
         lost: &BTreeSet<DriveId>,
-        only: Option<BranchId>,
+        assessed: Branches,
     ) -> Capacity {
         let out = conditions.out.union(lost).copied().collect();
         let without = DriveConditions { out, mass_failure: false, ..conditions.clone() };
@@ -61,9 +69,11 @@ impl Service {
                 continue;
             }
             let config = layout.example();
-            let groups = match only {
-                Some(branch) => Vec::from_iter(branches.get(&branch).map(|chunks| (branch, *chunks))),
-                None => group_alike(state, branches),
+            let groups = match assessed {
+                Branches::One(branch) => {
+                    Vec::from_iter(branches.iter().copied().find(|(id, _)| *id == branch))
+                }
+                Branches::All(placements) => group_alike(state, placements, branches),
             };
             for (branch, chunks) in groups {
                 let assessment =
@@ -87,23 +97,26 @@ impl Service {
         state: &MetaState,
         conditions: &DriveConditions,
         lost: &BTreeSet<DriveId>,
+        placements: &Placements,
     ) -> Capacity {
         if lost.is_empty() {
             return Capacity::default();
         }
-        self.capacity_without(state, conditions, lost, None)
+        self.capacity_without(state, conditions, lost, Branches::All(placements))
     }
 }
 
 /// Sums the chunks of the branches that the planner treats alike. Returns one branch of each group with the sum.
-fn group_alike(state: &MetaState, chunks: &BTreeMap<BranchId, u32>) -> Vec<(BranchId, u32)> {
-    let (has_placements, has_moves) = (state.has_placements(), !state.index.moves.is_empty());
+fn group_alike(
+    state: &MetaState,
+    placements: &Placements,
+    chunks: &[(BranchId, u32)],
+) -> Vec<(BranchId, u32)> {
+    let may_relocate = state.has_placements() && !state.index.moves.is_empty();
     let mut groups = BTreeMap::new();
-    for (&branch, &count) in chunks {
-        let key = has_placements.then(|| {
-            let is_relocating = has_moves && Relocation::of(state, branch).is_some();
-            (state.stored_placement(branch), is_relocating.then_some(branch))
-        });
+    for &(branch, count) in chunks {
+        let is_relocating = may_relocate && Relocation::of(state, branch).is_some();
+        let key = (placements.number(branch), is_relocating.then_some(branch));
         let (_, sum) = groups.entry(key).or_insert((branch, 0_u32));
         *sum = sum.saturating_add(count);
     }

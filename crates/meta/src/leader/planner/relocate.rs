@@ -11,7 +11,7 @@ use crate::leader::planner::{DriveConditions, ITEMS_MAX, RESYNCING_MAX};
 use crate::leader::requests::nodes_and_zones;
 use crate::leader::service::{ProposalKey, Service};
 use crate::state::MetaState;
-use crate::state::chunks::is_healthy;
+use crate::state::chunks::{Chunks, is_healthy};
 use crate::state::model::JobKind;
 use crate::state::pools::{FailureDomain, Placement};
 use proto::{BranchId, Configuration, DriveId, Member, MemberState};
@@ -54,7 +54,7 @@ impl DriveConditions {
             return conditions;
         }
         let (placement, relocation) = (state.branch_placement(branch), Relocation::of(state, branch));
-        for (drive, _) in state.drives_of(branch) {
+        for drive in state.chunks(branch).into_iter().flat_map(Chunks::drives) {
             if state.allows(&placement, drive) {
                 if placement.domain == FailureDomain::Zone {
                     conditions.to_mut().zones.insert(drive, state.zone_of(drive).to_owned());

@@ -8,12 +8,13 @@ use crate::api::refusal::AdminRefusal;
 use crate::api::refusal_text::abbreviate;
 use crate::api::view::{ClusterView, Health, HealthCheck, total};
 use crate::leader::planner::DriveConditions;
-use crate::leader::planner::capacity::Capacity;
+use crate::leader::planner::capacity::{Branches, Capacity};
 use crate::leader::pools::misplaced_check;
 use crate::leader::service::Service;
-use crate::leader::status::overcommit::capacity_check;
+use crate::leader::status::overcommit::{RawSizes, capacity_check};
 use crate::state::MetaState;
 use crate::state::model::{DownCause, Fill};
+use crate::state::pools::rules::Placements;
 use proto::text::format_size;
 use proto::{BranchId, DriveId};
 use std::collections::BTreeSet;
@@ -39,23 +40,28 @@ struct Totals {
     rate: u64,
     /// The capacity for rebuilding the replicas on drives that are down.
     room: Capacity,
+    /// The sum of the sizes of all branches in bytes.
+    provisioned: u64,
+    /// The volumes that have one copy for lack of nodes.
+    unreplicated: u32,
+    raw_sizes: RawSizes,
 }
 
 impl Service {
     pub(crate) fn cluster_view(&self, state: &MetaState) -> Result<ClusterView, AdminRefusal> {
         let cluster = state.header().cluster.as_ref().ok_or(AdminRefusal::NoCluster)?;
-        let conditions = self.conditions(state);
-        let totals = self.totals(state, &conditions);
+        let (conditions, placements) = (self.conditions(state), Placements::of(state));
+        let totals = self.totals(state, &conditions, &placements);
         let mut checks = Vec::new();
         frozen_checks(state, &mut checks);
         checks.extend(state.missing_keys_check());
         self.stall_checks(state, &mut checks);
         self.volume_checks(&totals, &mut checks);
-        checks.extend(unreplicated_check(state));
-        checks.extend(misplaced_check(state));
-        self.node_checks(state, &conditions, &mut checks);
+        checks.extend(unreplicated_check(totals.unreplicated));
+        checks.extend(misplaced_check(state, &placements));
+        self.node_checks(state, &conditions, &placements, &mut checks);
         checks.extend(maintenance_checks(state));
-        self.drive_checks(state, &conditions, &mut checks);
+        self.drive_checks(state, &conditions, &placements, &mut checks);
         self.growth_checks(state, &mut checks);
         self.report_checks(state, &mut checks);
         self.comparison_checks(state, &mut checks);
@@ -65,7 +71,7 @@ impl Service {
         self.future_snapshot_check(state, &mut checks);
         let space: Vec<(u64, u64)> = state.drives().keys().map(|d| self.space(state, *d)).collect();
         let (capacity, used) = (total(space.iter().map(|s| s.0)), total(space.iter().map(|s| s.1)));
-        checks.extend(capacity_check(state, capacity, used));
+        checks.extend(capacity_check(state, totals.raw_sizes, capacity, used));
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         Ok(ClusterView {
             id: cluster.id,
@@ -83,7 +89,7 @@ impl Service {
             volumes_unhealthy: totals.degraded_listed,
             capacity,
             used,
-            provisioned: total(state.branches().values().map(|b| b.geometry.size)),
+            provisioned: totals.provisioned,
             resync_left: totals.left,
             resync_rate: totals.rate,
             rebuild_pace: state.settings().rebuild_pace().as_str().to_owned(),
@@ -91,12 +97,23 @@ impl Service {
         })
     }
 
-    fn totals(&self, state: &MetaState, conditions: &DriveConditions) -> Totals {
-        let mut totals =
-            Totals { fragile: state.branches().values().any(|b| b.class.copies == 1), ..Totals::default() };
-        totals.room = self.capacity_without(state, conditions, &conditions.down, None);
+    fn totals(&self, state: &MetaState, conditions: &DriveConditions, placements: &Placements) -> Totals {
+        let room = self.capacity_without(state, conditions, &conditions.down, Branches::All(placements));
+        let mut totals = Totals { room, ..Totals::default() };
+        // A lookup for each volume would take several times as long as this walk through both in order.
+        let mut listed = Vec::from_iter(state.volumes().values().map(|volume| volume.branch));
+        listed.sort();
+        let mut remaining = listed.iter().peekable();
+        for (branch, row) in state.branches() {
+            totals.fragile |= row.class.copies == 1;
+            totals.provisioned = totals.provisioned.saturating_add(row.geometry.size);
+            if remaining.next_if_eq(&branch).is_some() {
+                totals.unreplicated += u32::from(row.class.automatic && row.class.copies == 1);
+                totals.raw_sizes.add(row);
+            }
+        }
         for (branch, row, survey) in state.survey_all() {
-            let is_listed = state.volumes().get(&row.volume).is_some_and(|volume| volume.branch == branch);
+            let is_listed = listed.binary_search(&branch).is_ok();
             totals.degraded += u32::from(survey.degraded > 0);
             totals.degraded_listed += u32::from(survey.degraded > 0 && is_listed);
             totals.unavailable += u32::from(survey.unavailable > 0);
@@ -172,7 +189,13 @@ impl Service {
         );
     }
 
-    fn node_checks(&self, state: &MetaState, conditions: &DriveConditions, checks: &mut Vec<HealthCheck>) {
+    fn node_checks(
+        &self,
+        state: &MetaState,
+        conditions: &DriveConditions,
+        placements: &Placements,
+        checks: &mut Vec<HealthCheck>,
+    ) {
         for (id, node) in state.nodes() {
             let Some((since, cause)) = node.down.filter(|_| node.maintenance_ms.is_none()) else { continue };
             if let Some(left) = self.hold_down_left(state, *id) {
@@ -194,8 +217,8 @@ impl Service {
             }
             let left = self.seconds_until_out(state, node.down_uptime_ms);
             let drives = state.drives().iter().filter(|(_, d)| d.node == *id).map(|(d, _)| *d).collect();
-            let room =
-                (!conditions.mass_failure).then(|| self.capacity_to_evacuate(state, conditions, &drives));
+            let room = (!conditions.mass_failure)
+                .then(|| self.capacity_to_evacuate(state, conditions, &drives, placements));
             let plan = match left {
                 0 => "rebuilding its replicas on other nodes".to_owned(),
                 s => format!("rebuild on other nodes starts in {s} s unless it returns"),
@@ -254,7 +277,13 @@ impl Service {
     }
 
     /// Adds at most one check per drive, for its most serious problem.
-    fn drive_checks(&self, state: &MetaState, conditions: &DriveConditions, checks: &mut Vec<HealthCheck>) {
+    fn drive_checks(
+        &self,
+        state: &MetaState,
+        conditions: &DriveConditions,
+        placements: &Placements,
+        checks: &mut Vec<HealthCheck>,
+    ) {
         for whole in state.whole_drives() {
             let id = &self.worst_slice(state, whole);
             let drive = &state.drives()[id];
@@ -276,7 +305,13 @@ impl Service {
                     Health::Warn,
                     "DRIVE_DOWN",
                     "has failed".to_owned(),
-                    self.capacity_to_evacuate(state, conditions, &state.slices_of(whole).collect()).describe(
+                    self.capacity_to_evacuate(
+                        state,
+                        conditions,
+                        &state.slices_of(whole).collect(),
+                        placements,
+                    )
+                    .describe(
                         format!("its replicas are rebuilt on other drives{when}"),
                         "replace the drive (blockctl drive add, drain and remove)",
                     ),
@@ -329,9 +364,7 @@ fn maintenance_checks(state: &MetaState) -> impl Iterator<Item = HealthCheck> {
 }
 
 /// Warns of volumes that have one copy for lack of nodes. An administrator who chose one copy needs no warning.
-fn unreplicated_check(state: &MetaState) -> Option<HealthCheck> {
-    let branches = state.branches().iter().filter(|(_, row)| row.class.automatic && row.class.copies == 1);
-    let volumes = branches.filter(|(branch, _)| state.is_live(**branch)).count();
+fn unreplicated_check(volumes: u32) -> Option<HealthCheck> {
     (volumes > 0).then(|| HealthCheck {
         health: Health::Warn,
         code: "VOLUME_NOT_REPLICATED".into(),

@@ -18,6 +18,7 @@ use crate::api::view::{
     DriveView, EventView, FaultView, JobView, NodeView, OrphanView, SessionView, SnapshotView,
     VolumeListEntry, VolumeView, WaitFor, total,
 };
+use crate::leader::planner::capacity::Branches;
 use crate::leader::policy::{policy_label, policy_names};
 use crate::leader::requests::{find_node, find_snapshot, find_volume};
 use crate::leader::service::Service;
@@ -300,7 +301,7 @@ impl Service {
             let since = known.and_then(|d| d.down.or_else(|| Some(state.nodes().get(&d.node)?.down?.0)));
             let out = conditions.out.contains(drive);
             let lost = known.map(|_| *drive).into_iter().collect();
-            let capacity = self.capacity_without(state, &conditions, &lost, Some(branch));
+            let capacity = self.capacity_without(state, &conditions, &lost, Branches::One(branch));
             let instead = match (fault, known) {
                 (Fault::Leaving, _) => "cancel the drain".to_owned(),
                 (_, Some(d)) if d.down.is_some() => "replace the drive".to_owned(),

@@ -1,11 +1,31 @@
 //! The health checks on the cluster's total capacity: no drives at all, and heavy overcommitment.
 
-use crate::api::view::{Health, HealthCheck, total};
+use crate::api::view::{Health, HealthCheck};
 use crate::state::MetaState;
+use crate::state::model::Branch;
 use proto::text::format_size;
 
+/// The bytes to which the volumes can grow, with their copies.
+#[derive(Clone, Copy, Default)]
+pub(super) struct RawSizes {
+    sum: u64,
+    largest: u64,
+}
+
+impl RawSizes {
+    pub(super) fn add(&mut self, branch: &Branch) {
+        let size = branch.geometry.size.saturating_mul(branch.class.copies.into());
+        (self.sum, self.largest) = (self.sum.saturating_add(size), self.largest.max(size));
+    }
+}
+
 /// Checks the raw `capacity` of all drives, of which `used` bytes are in use, against the volumes' sizes.
-pub(super) fn capacity_check(state: &MetaState, capacity: u64, used: u64) -> Option<HealthCheck> {
+pub(super) fn capacity_check(
+    state: &MetaState,
+    sizes: RawSizes,
+    capacity: u64,
+    used: u64,
+) -> Option<HealthCheck> {
     let warning = |code: &str, message: String, action: &str| {
         let (code, action) = (code.to_owned(), action.to_owned());
         Some(HealthCheck { health: Health::Warn, code, message, since_ms: None, action })
@@ -14,12 +34,9 @@ pub(super) fn capacity_check(state: &MetaState, capacity: u64, used: u64) -> Opt
         let message = "The cluster has no drives, so it cannot store volumes".to_owned();
         return warning("CLUSTER_NO_DRIVES", message, "run blockctl drive add on each storage node");
     }
-    let branches = state.volumes().values().map(|volume| &state.branches()[&volume.branch]);
-    let raw_sizes =
-        Vec::from_iter(branches.map(|row| row.geometry.size.saturating_mul(row.class.copies.into())));
-    let provisioned = total(raw_sizes.iter().copied());
+    let provisioned = sizes.sum;
     // One huge thin volume is a common way to avoid resizing, and no danger while the cluster is mostly empty.
-    let exempt = if used < capacity / 2 { raw_sizes.into_iter().max().unwrap_or(0) } else { 0 };
+    let exempt = if used < capacity / 2 { sizes.largest } else { 0 };
     let percent = |bytes: u64| u128::from(bytes) * 100 / u128::from(capacity.max(1));
     let limit = u128::from(state.settings().overcommit_percent);
     if limit == 0 || percent(provisioned - exempt) <= limit {

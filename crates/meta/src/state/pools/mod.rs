@@ -12,7 +12,7 @@
 //! - A volume has a previous placement only while its move runs, and a drive is being cleared only while that job runs.
 
 mod apply;
-mod rules;
+pub(crate) mod rules;
 mod text;
 
 pub use text::{PoolEvent, PoolRefusal};

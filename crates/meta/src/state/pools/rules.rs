@@ -16,6 +16,37 @@ fn count(n: usize) -> u32 {
     u32::try_from(n).unwrap_or(u32::MAX)
 }
 
+/// The placements of all branches, numbered. Work that depends only on the placement can be done once per number.
+pub(crate) struct Placements {
+    /// The distinct placements. The default one is the first.
+    all: Vec<Placement>,
+    numbers: Map<BranchId, usize>,
+}
+
+impl Placements {
+    pub(crate) fn of(state: &MetaState) -> Placements {
+        let default = Placement::default();
+        let (mut known, mut all) = (BTreeMap::from([(&default, 0)]), vec![default.clone()]);
+        let mut numbers = Map::with_capacity_and_hasher(state.pools.volumes.len(), Default::default());
+        // Both collections are in the order of the volumes.
+        let mut branches = state.index.branches.iter().peekable();
+        for (volume, row) in &state.pools.volumes {
+            let number = *known.entry(&row.placement).or_insert_with(|| {
+                all.push(row.placement.clone());
+                all.len() - 1
+            });
+            while let Some((owner, branch)) = branches.next_if(|(owner, _)| owner <= volume) {
+                numbers.extend((owner == volume).then_some((*branch, number)));
+            }
+        }
+        Placements { all, numbers }
+    }
+
+    pub(crate) fn number(&self, branch: BranchId) -> usize {
+        self.numbers.get(&branch).copied().unwrap_or(0)
+    }
+}
+
 impl MetaState {
     /// Returns whether there is any pool besides the default one.
     pub fn has_pools(&self) -> bool {
@@ -64,11 +95,6 @@ impl MetaState {
     /// Returns where the volume's replicas belong. During a move, that is the destination.
     pub fn placement(&self, volume: VolumeId) -> Placement {
         self.pools.volumes.get(&volume).map(|row| row.placement.clone()).unwrap_or_default()
-    }
-
-    /// Returns the branch's placement without copying it, or `None` if its volume has never had one of its own.
-    pub(crate) fn stored_placement(&self, branch: BranchId) -> Option<&Placement> {
-        Some(&self.pools.volumes.get(&self.branches.get(&branch)?.volume)?.placement)
     }
 
     pub(crate) fn branch_placement(&self, branch: BranchId) -> Placement {
@@ -199,25 +225,16 @@ impl MetaState {
     }
 
     /// Returns the volumes with misplaced replicas that no job is moving.
-    pub(crate) fn misplaced_volumes(&self) -> BTreeSet<VolumeId> {
+    pub(crate) fn misplaced_volumes(&self, placements: &Placements) -> BTreeSet<VolumeId> {
         if !self.has_placements() {
             return BTreeSet::new();
         }
-        // The placements are numbered, so that each is compared with a layout only once. The default is 0.
-        let default = Placement::default();
-        let mut known = BTreeMap::from([(&default, 0)]);
-        let mut placements: Map<BranchId, (usize, &Placement)> = Map::default();
-        for (volume, row) in &self.pools.volumes {
-            let next = known.len();
-            let number = *known.entry(&row.placement).or_insert(next);
-            placements.extend(self.branches_of(*volume).map(|branch| (branch, (number, &row.placement))));
-        }
         let mut volumes = BTreeSet::new();
         for (layout, branches) in self.index.layouts.iter() {
-            let mut verdicts = vec![None; known.len()];
-            for branch in branches.keys() {
-                let (number, placement) = placements.get(branch).copied().unwrap_or((0, &default));
-                if *verdicts[number].get_or_insert_with(|| self.violates(layout, placement)) {
+            let mut verdicts = vec![None; placements.all.len()];
+            for (branch, _) in branches {
+                let number = placements.number(*branch);
+                if *verdicts[number].get_or_insert_with(|| self.violates(layout, &placements.all[number])) {
                     volumes.insert(self.branches[branch].volume);
                 }
             }
