@@ -1,30 +1,21 @@
-//! Benchmarks at the design size of 100,000 volumes and 16 million chunks. They do not run by default:
+//! Tests of the behaviour that only a large cluster has, and a benchmark that does not run by default:
 //!
 //! ```text
 //! cargo test --release -p meta --test all scale -- --ignored --nocapture
 //! ```
 //!
-//! Times are the CPU time of the thread. `SCALE=n` divides the number of volumes by `n` (default 20). The
-//! printed figures are not extrapolated.
-#![expect(
-    clippy::disallowed_methods,
-    reason = "the benchmarks read their settings and measurements from the host"
-)]
+//! The measurements of `docs/scale.md` are in `examples/scale`.
 
+use crate::common::fleet::Fleet;
 use crate::common::{World, created_op, drive_of};
 use meta::placement::{Candidate, Placer};
-use meta::{Class, Command, MetaState, Op, Service, ServiceEvent};
+use meta::{AdminRequest, Class, Command, MetaState, Op};
 use proto::control::{MetaResponse, SessionKind};
-use proto::{BranchId, Geometry, LogIndex, NodeId, Time};
+use proto::{BranchId, Geometry, LogIndex, NodeId, Span};
+use schedule::Retention;
 use std::time::Duration;
 
 const NODES: u32 = 100;
-
-fn resident_kib() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find(|l| l.starts_with("VmRSS")).unwrap_or_default();
-    line.split_whitespace().nth(1).and_then(|n| n.parse().ok()).unwrap_or(0)
-}
 
 fn placer() -> Placer {
     let candidate =
@@ -97,55 +88,30 @@ fn a_volume_of_16_tib_is_created_in_time() {
 }
 
 #[test]
-#[ignore = "benchmark; needs an optimized build"]
-fn memory_and_time_at_the_design_size() {
-    let scale: u32 = std::env::var("SCALE").ok().and_then(|s| s.parse().ok()).unwrap_or(20);
-    let volumes = 100_000 / scale;
-    let world = World::with_nodes(NODES);
-    let mut b = Bench { state: world.state, index: world.index, changes: 0, spent: vec![] };
-    let mut placer = placer();
-    let geometry = Geometry { size: 40 << 30, chunk_shift: 28 };
-    let (before, start) = (resident_kib(), cpu());
-    for v in 0..volumes {
-        b.volume(format!("volume-{v}"), &mut placer, geometry);
-    }
-    let chunks = u64::from(volumes) * u64::from(geometry.chunks());
-    let took = cpu() - start;
-    println!("{volumes} volumes, {chunks} chunks: {took:?}, {:?} per volume", took / volumes);
-    let kib = resident_kib().saturating_sub(before);
-    println!("memory: {} MiB, {} bytes per chunk", kib >> 10, (kib << 10) / chunks);
-    let start = cpu();
-    let rows: Vec<meta::Row> = b.state.rows().collect();
-    let bytes: usize = rows.iter().map(|r| r.key.len() + r.value.len()).sum();
-    println!(
-        "snapshot: {} rows, {} MiB, {} bytes per chunk, {:?}",
-        rows.len(),
-        bytes >> 20,
-        bytes as u64 / chunks,
-        (cpu() - start)
-    );
-    let start = cpu();
-    let loaded = MetaState::load(rows).expect("rows are readable");
-    println!("load: {:?}", (cpu() - start));
-    assert!(loaded == b.state);
-    planner_steps(&mut b);
+fn a_large_cluster_notices_a_failure_in_time_and_counts_its_degraded_volumes() {
+    let mut fleet = Fleet::new(40);
+    let branches = Vec::from_iter((0..40).map(|n| fleet.create(&format!("v{n}"), 64)));
+    fleet.run(Span::secs(3));
+    assert_eq!(fleet.health_codes(), [""; 0]);
+    let affected = branches.iter().filter(|branch| fleet.replicas_on_node(**branch, 1) > 0).count();
+    assert!((1..40).contains(&affected));
+    fleet.kill_until_down(1, 3);
+    let status = fleet.status();
+    assert_eq!((status.nodes_up, status.volumes_unhealthy as usize), (39, affected));
+    fleet.start(1);
+    fleet.until("up", 5, |fleet| !fleet.state.node_down(NodeId(1)));
+    assert_eq!(fleet.status().volumes_unhealthy, 0);
 }
 
-/// Measures the leader's steps when a node fails permanently.
-fn planner_steps(b: &mut Bench) {
-    let mut service = Service::new();
-    let mut step = |state: &MetaState, what: &str, secs: u64, event| {
-        let start = cpu();
-        service.handle(Time(secs * 1_000_000_000), secs * 1000, state, event);
-        let effects = std::iter::from_fn(|| service.poll()).count();
-        println!("{what}: {:?}, {effects} effects", (cpu() - start));
-    };
-    step(&b.state, "a new leader's first step", 1, ServiceEvent::BecameLeader);
-    let expected_changes = b.state.nodes()[&NodeId(1)].changes;
-    b.apply(Op::NodeDown { node: NodeId(1), expected_changes, cause: meta::model::DownCause::NoHeartbeat });
-    step(&b.state, "a node's death", 2, ServiceEvent::StateChanged);
-    step(&b.state, "the round when it is out", 5000, ServiceEvent::Wake);
-    let status =
-        ServiceEvent::Admin { token: meta::Token(1), id: None, request: meta::AdminRequest::ClusterStatus };
-    step(&b.state, "cluster status", 5000, status);
+#[test]
+fn a_policy_runs_on_each_of_many_volumes() {
+    let mut fleet = Fleet::new(5);
+    let (schedules, retention) = (vec!["* * * * *".into()], Retention { last: 1, ..Retention::default() });
+    let create = AdminRequest::PolicyCreate { name: "p".into(), schedules, jitter_ms: 20_000, retention };
+    fleet.admin(create).expect("the policy is valid");
+    for volume in (0..110).map(|n| format!("v{n}")) {
+        fleet.create(&volume, 16);
+        fleet.admin(AdminRequest::PolicyAttach { name: "p".into(), volume }).expect("the volume exists");
+    }
+    fleet.until("all have a snapshot", 90, |fleet| fleet.state.snapshots().len() == 110);
 }

@@ -157,7 +157,7 @@ impl Scale {
             }),
             ("`volume list`, ms", &|_, f| significant(f["list_ms"])),
             ("Heartbeats and planning, healthy, % of a core", &|_, f| significant(f["idle_percent"])),
-            ("With one node down", &|_, f| significant(f["one_down_percent"])),
+            ("Right after a node has failed", &|_, f| significant(f["one_down_percent"])),
             ("Memory, MiB", &|_, f| count(f["memory_mib"])),
             ("Snapshot of the state, MiB", &|_, f| count(f["snapshot_mib"])),
             ("Encoding that snapshot, ms", &|_, f| count(f["save_ms"])),
@@ -193,8 +193,10 @@ impl Results for Scale {
         ]);
         let times = STATUS_CASES.map(|(name, colour, key)| (name, colour, move |_, f: &Figures| f[key]));
         let times = times.each_ref().map(|(name, colour, time)| (*name, *colour, time as Formula<f64>));
+        let slowest = self.by_volumes.values().map(|f| f["ten_down_ms"]).fold(0.0, f64::max);
+        let top = (1..100).map(|n| n * 200).find(|top| f64::from(*top) >= slowest).unwrap_or(200);
         let title = "The leader's CPU time for cluster status, ms";
-        let status = Plot { title, x_label: "volumes", sizes: &self.by_volumes, axis: Axis::Linear(0..200) };
+        let status = Plot { title, x_label: "volumes", sizes: &self.by_volumes, axis: Axis::Linear(0..top) };
         vec![
             ("scale-balance.svg", balance),
             ("scale-rebuild.svg", rebuild),
