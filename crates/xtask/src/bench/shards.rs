@@ -84,7 +84,7 @@ impl Subject {
         for node in cluster.nodes() {
             let path = cluster.drive_path(&node).with_file_name("drive1");
             std::fs::File::create(&path)?.set_len(drive_mib << 20)?;
-            cluster.ctl(&format!("drive add {} --node {node}", path.display()))?;
+            cluster.ctl(&format!("drive add {} --node {node} --yes", path.display()))?;
             pids.push(cluster.pid(&node)?.try_into()?);
         }
         e2e::eventually(60, || {

@@ -5,44 +5,44 @@
 
 use super::{JOBS, KERNEL_NBD, QEMU_NBD, QemuBench, UBLK, title};
 use crate::bench::compare::{Contender, Options, Sample, Series, interleave};
-use anyhow::{Context, Result};
+use anyhow::Result;
 use e2e::{Json, Run, binaries, eventually};
 use guests::{Init, Machine, Vm};
 use std::cell::RefCell;
 use std::path::Path;
 use std::process::Command;
 
-const BLOCKCTL: &str = "/root/blockctl --dir /dev/shm/cluster";
+/// The node's files are all in memory, below this directory.
+const ROOT: &str = "/dev/shm/node";
+/// The guest has no systemd, which would take long to boot. This script starts the daemons for `cluster init`.
+const SYSTEMCTL: &str = r#"#!/bin/sh
+case $1 in start|restart) for unit; do case $unit in *.service)
+    name=${unit%.service}
+    pgrep -x $name > /dev/null || /root/$name --config /dev/shm/node/etc/blockd/$name.toml > /run/$name.log 2>&1 &
+esac; done; esac"#;
 /// The guest's own libraries may be too old for this host's `qemu-img`.
 const QEMU_IMG: &str = "/opt/ld-linux-x86-64.so.2 --library-path /opt /opt/qemu-img";
-/// The unit of the times in `/proc/stat`.
-const TICK_US: f64 = 10_000.0;
+const VOLUME_MIB: u64 = 8;
+const RETRY_SECS: u64 = 60;
 
 pub fn measure(options: &Options) -> Result<Vec<Series>> {
     let machine = Machine::new(Init::Shell)?.memory_mib(2048);
     let mut vm = machine.boot(&[])?;
+    // With fixed addresses, the emulator translates the code of qemu-img only once.
+    vm.sh("echo 0 > /proc/sys/kernel/randomize_va_space")?;
     install(&mut vm, &binaries::dist()?)?;
+    eprintln!("Starting a cluster in the guest");
     let targets = create_targets(&mut vm)?;
     let vm = RefCell::new(vm);
     let qemu_img = |target: &str, args: &str| vm.borrow_mut().sh(&format!("{QEMU_IMG} {args} '{target}'"));
-    let busy_us = || -> Result<f64> {
-        let script = "read -r _ user nice system _ _ irq softirq _ < /proc/stat; echo $((user + nice + system + irq + softirq))";
-        Ok(vm.borrow_mut().sh(script)?.parse::<f64>()? * TICK_US)
-    };
 
     let mut jobs = Vec::new();
     for (write, depth) in JOBS {
         eprintln!("Measuring {}", title((write, depth)));
         let job = QemuBench::calibrate(write, depth, options.secs(), |args| qemu_img(&targets[0].1, args))?;
         let contenders = targets.iter().map(|(name, target)| {
-            Contender::new(name, || {
-                let (before, stats) = (busy_us()?, job.run(|args| qemu_img(target, args))?);
-                Ok(Sample {
-                    iops: stats.iops,
-                    cpu_us: (busy_us()? - before) / stats.ios as f64,
-                    ..Sample::default()
-                })
-            })
+            let run = || job.run(|args| qemu_img(target, args));
+            Contender::new(name, move || Ok(Sample { iops: run()?.iops, ..Sample::default() }))
         });
         jobs.push(interleave(options.rounds(3), contenders.collect())?);
     }
@@ -65,20 +65,23 @@ fn install(vm: &mut Vm, bin_dir: &Path) -> Result<()> {
 /// Starts the cluster, and returns the name of each contender with the path or URI of its filled volume.
 fn create_targets(vm: &mut Vm) -> Result<Vec<(&'static str, String)>> {
     vm.sh("ip link set lo up; mkdir -p /dev/shm; mount -t tmpfs shm /dev/shm; modprobe -a nbd ublk_drv")?;
+    vm.sh(&format!("printf %s '{SYSTEMCTL}' > /usr/bin/systemctl; truncate -s 1G /dev/shm/drive"))?;
     // Under emulation, the daemons can run out of time to start or to open a volume.
-    eventually(300, || vm.sh(&format!("{BLOCKCTL} dev up --nodes 1 --drive-size 1GiB")))?;
+    let mut retry = |script: String| eventually(RETRY_SECS, || vm.sh(&script));
+    let blockctl = format!("/root/blockctl --format json --yes --endpoint {ROOT}/run/metad/admin.sock");
+    let socket = format!("--socket {ROOT}/run/blockd/admin.sock");
+    retry(format!("/root/blockctl cluster init --address 127.0.0.1 --node-name n1 --root {ROOT}"))?;
+    retry(format!("{blockctl} drive add /dev/shm/drive {socket}"))?;
     let mut targets = Vec::new();
     for (name, method) in [(QEMU_NBD, None), (KERNEL_NBD, Some("nbd")), (UBLK, Some("ublk"))] {
         let volume = method.unwrap_or("direct");
-        let mut target = format!("nbd+unix:///{volume}?socket=/dev/shm/cluster/n1/nbd.sock");
-        vm.sh(&format!("{BLOCKCTL} volume create {volume} --size 64MiB"))?;
-        eventually(120, || {
-            vm.sh(&format!("{QEMU_IMG} bench -f raw -w --pattern=90 -s 1M -d 4 -c 64 '{target}'"))
-        })?;
+        let mut target = format!("nbd+unix:///{volume}?socket={ROOT}/run/blockd/nbd.sock");
+        retry(format!("{blockctl} volume create {volume} --size {VOLUME_MIB}MiB"))?;
+        retry(format!("{QEMU_IMG} bench -f raw -w --pattern=90 -s 1M -d 4 -c {VOLUME_MIB} '{target}'"))?;
         if let Some(method) = method {
-            let map = format!("{BLOCKCTL} --format json volume map {volume} --method {method} --no-scan");
-            let mapped: serde_json::Value = serde_json::from_str(&eventually(120, || vm.sh(&map))?)?;
-            target = mapped.string("device").with_context(|| format!("cannot map {volume}"))?.into();
+            let mapped =
+                retry(format!("{blockctl} volume map {volume} --method {method} --no-scan {socket}"))?;
+            target = serde_json::from_str::<serde_json::Value>(&mapped)?.string("device")?.into();
         }
         targets.push((name, target));
     }

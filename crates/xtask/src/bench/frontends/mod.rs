@@ -7,7 +7,7 @@
 mod kernel;
 
 use super::compare::plot::{BLUE, GREEN, GREY, Group, Plot};
-use super::compare::{self, Contender, Meter, Options, Results, Section, Series, interleave};
+use super::compare::{self, Contender, Meter, Options, Results, Sample, Section, Series, interleave};
 use super::compare::{figure, table_header, table_line};
 use super::report::{self, DOCUMENT, Verdict};
 use super::{Job, fill_options, wait_for_writeback};
@@ -145,35 +145,34 @@ fn title((write, depth): (bool, u32)) -> String {
 }
 
 impl Part {
-    /// Shows the figures of QEMU's NBD client, and those of the `others` relative to them.
-    fn table(&self, others: [&str; 2], cpu: &str) -> String {
+    /// Shows a figure of QEMU's NBD client, and that of the `others` relative to it.
+    fn table(&self, heading: &str, others: [&str; 2], field: fn(&Sample) -> f64) -> String {
+        let lines = JOBS.into_iter().zip(&self.jobs).map(|(job, series)| {
+            let of = |name| figure(series.median(name, field).unwrap_or(0.0));
+            let other =
+                |name| format!("{} ({:.2}x)", of(name), series.ratio(name, QEMU_NBD, field).unwrap_or(0.0));
+            table_line(&[title(job), of(QEMU_NBD), other(others[0]), other(others[1])])
+        });
+        table_header(1, &[heading, QEMU_NBD, others[0], others[1]]) + &String::from_iter(lines)
+    }
+
+    fn text(&self, tables: &[String]) -> String {
         if self.jobs.is_empty() {
             return "This comparison has not been measured.\n".into();
         }
-        let mut text = table_header(1, &["IOPS", QEMU_NBD, others[0], others[1]]);
-        let mut costs = table_header(1, &[cpu, QEMU_NBD, others[0], others[1]]);
-        for (job, series) in JOBS.into_iter().zip(&self.jobs) {
-            let line = |field: fn(&compare::Sample) -> f64| {
-                let of = |name| figure(series.median(name, field).unwrap_or(0.0));
-                let other = |name| {
-                    format!("{} ({:.2}x)", of(name), series.ratio(name, QEMU_NBD, field).unwrap_or(0.0))
-                };
-                table_line(&[title(job), of(QEMU_NBD), other(others[0]), other(others[1])])
-            };
-            text += &line(|sample| sample.iops);
-            costs += &line(|sample| sample.cpu_us);
-        }
-        format!("{text}\n{costs}\n{}\n", self.machine)
+        format!("{}\n{}\n", tables.join("\n"), self.machine)
     }
 }
 
 impl Frontends {
     fn host_table(&self) -> String {
-        self.host.table([FIO_NBD, VHOST_USER], "CPU µs per I/O in blockd")
+        let (host, others) = (&self.host, [FIO_NBD, VHOST_USER]);
+        let cpu = host.table("CPU µs per I/O in blockd", others, |sample| sample.cpu_us);
+        host.text(&[host.table("IOPS", others, |sample| sample.iops), cpu])
     }
 
     fn kernel_table(&self) -> String {
-        self.kernel.table([KERNEL_NBD, UBLK], "CPU µs per I/O in the whole guest")
+        self.kernel.text(&[self.kernel.table("IOPS", [KERNEL_NBD, UBLK], |sample| sample.iops)])
     }
 
     /// Returns the table of the Proxmox VE guide: each path's relative IOPS for reads and for writes.
