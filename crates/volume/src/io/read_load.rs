@@ -67,7 +67,8 @@ impl ReadLoad {
     /// Returns the latency that another drive must beat to take the next read, or `None` if this drive keeps it.
     pub fn latency_to_beat(&self, now: Time) -> Option<Span> {
         let has_queue = self.in_flight >= QUEUE_MIN && self.recent_samples(now) == SAMPLES;
-        let expected = has_queue.then(|| self.expected_latency(now))??;
-        Some(Span(expected.0.checked_sub(ADVANTAGE_MIN.0)? / 3 * 2))
+        // The estimate is too high at the end of a burst if the drive works in parallel, so the measured latency limits it.
+        let expected = has_queue.then(|| self.expected_latency(now))??.0.min(self.latency);
+        Some(Span(expected.checked_sub(ADVANTAGE_MIN.0)? / 3 * 2))
     }
 }
