@@ -23,7 +23,7 @@ esac; done; esac"#;
 /// The guest's own libraries may be too old for this host's `qemu-img`.
 const QEMU_IMG: &str = "/opt/ld-linux-x86-64.so.2 --library-path /opt /opt/qemu-img";
 const VOLUME_MIB: u64 = 8;
-const RETRY_SECS: u64 = 60;
+const RETRY_SECS: u64 = 300;
 
 pub fn measure(options: &Options) -> Result<Vec<Series>> {
     let machine = Machine::new(Init::Shell)?.memory_mib(2048);
