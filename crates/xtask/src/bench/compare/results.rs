@@ -57,7 +57,7 @@ impl Options {
 
     /// Returns the duration of a job in seconds.
     pub fn secs(&self) -> u64 {
-        if self.quick { 1 } else { 3 }
+        if self.quick { 1 } else { 2 }
     }
 
     /// Quick runs have a directory of their own, so that they never replace the results of a full run.

@@ -17,7 +17,7 @@ use std::time::Duration;
 const RAW_FILE: &str = "baseline.raw";
 /// The durations of the steady state's warm-up, which fills the journals, and of its measurement. They are multiples
 /// of a short job's duration.
-const STEADY_WARM_UP: u64 = 4;
+const STEADY_WARM_UP: u64 = 6;
 const STEADY_MEASURED: u64 = 3;
 
 /// The contenders, each with a filled volume of `volume_mib`.

@@ -112,8 +112,11 @@ pub fn run(args: &Args) -> Result<()> {
         if !selected(|row| row == Row::Rebuild).is_empty() {
             check(measure_rebuild(&mut run, build));
         }
-        if !loaded_rows.is_empty() {
-            check(loaded::measure(&mut run, build, &loaded_rows));
+        // To save time, the previous build runs the rows without a target only on request.
+        let mut rows = loaded_rows.clone();
+        rows.retain(|row| build.name == CURRENT || *row <= Row::HundredVolumes || args.rows.contains(row));
+        if !rows.is_empty() {
+            check(loaded::measure(&mut run, build, &rows));
         }
     }
 
