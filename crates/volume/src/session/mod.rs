@@ -215,6 +215,13 @@ impl Session {
         self.window.unfinished_bytes()
     }
 
+    /// Whether a drive's `FlushBegun` and `FlushDone` can matter. They need not be delivered otherwise: a session that
+    /// later needs a flush requests one.
+    pub fn follows_flushes(&self) -> bool {
+        let all_durable = self.cx.watermarks().durable >= self.window.version(self.window.last_seq());
+        !all_durable || self.cx.phase != Phase::Serving || self.has_work()
+    }
+
     /// The time at which the session needs [`Event::Wake`], or `Time::NEVER` if no timer is running.
     pub fn next_wake(&self) -> Time {
         if self.cx.phase == Phase::Closed {
