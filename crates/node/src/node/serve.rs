@@ -69,14 +69,7 @@ impl Node {
                 self.submit_to_store(now, source, frame);
             }
             Request::Write { .. } | Request::Read { source_process: None, .. } => {
-                self.resyncs.on_guest_io(now);
-                if (node != self.params.node || self.is_sibling(source))
-                    && self.fair_share.observe(now, Origin::Peer(source), &frame)
-                    && self.links.level() >= FeatureLevel::PROVISIONING
-                {
-                    self.reply(now, source, 0, scope, Reply::Busy);
-                }
-                self.submit_to_store(now, source, frame);
+                self.serve_guest_io(now, source, node, frame);
             }
             // Serve another node's resync read, but ask it to slow down.
             Request::Read { .. } if source != Endpoints::RESYNC && self.resyncs.serves_guests(now) => {
@@ -87,9 +80,18 @@ impl Node {
         }
     }
 
-    /// Returns whether a request from this node has come from another shard.
-    fn is_sibling(&self, source: Source) -> bool {
-        self.params.shard.count > 1 && matches!(self.endpoints.get(source), Some(Endpoint::Link(_)))
+    /// Serves a guest's read or write. A session behind a link is asked to slow down if it is crowding out others.
+    fn serve_guest_io(&mut self, now: Time, source: Source, node: NodeId, frame: RequestFrame) {
+        self.resyncs.on_guest_io(now);
+        let is_sibling =
+            || self.params.shard.count > 1 && matches!(self.endpoints.get(source), Some(Endpoint::Link(_)));
+        if (node != self.params.node || is_sibling())
+            && self.fair_share.observe(now, Origin::Peer(source), &frame)
+            && self.links.level() >= FeatureLevel::PROVISIONING
+        {
+            self.reply(now, source, 0, frame.scope, Reply::Busy);
+        }
+        self.submit_to_store(now, source, frame);
     }
 
     /// Serves the reads that their links have held back and now have room for.

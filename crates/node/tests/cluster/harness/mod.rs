@@ -244,7 +244,11 @@ impl Cluster {
             mount_id,
             previously_failed: host.failed_drives.contains(&handle),
             disk_sequence: host.disk_sequence,
-            settings: store::event::DeviceSettings { io_timeout: IO_TIMEOUT, fua: true, ..Default::default() },
+            settings: store::event::DeviceSettings {
+                io_timeout: IO_TIMEOUT,
+                fua: true,
+                ..Default::default()
+            },
         };
         self.schedule(self.drive_delay, NodeId(node), Input::Event(Event::AddDrive(params)));
     }
