@@ -67,7 +67,12 @@ impl World {
                 mount_id: d.mount_id,
                 previously_failed: d.failed,
                 disk_sequence: 0,
-                settings: DeviceSettings { io_timeout: IO_TIMEOUT, discard: self.scenario.discard, fua: true, power_loss_protected: false },
+                settings: DeviceSettings {
+                    io_timeout: IO_TIMEOUT,
+                    discard: self.scenario.discard,
+                    fua: true,
+                    power_loss_protected: false,
+                },
             });
         }
         let mut lost = self.metad.drives_of(self.hosts[host].id);

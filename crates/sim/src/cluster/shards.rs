@@ -75,9 +75,10 @@ impl Shards {
 
     pub fn handle(&mut self, now: Time, mut event: Event) {
         let shard = match &mut event {
-            Event::AddDrive(node::event::DriveParams { handle, .. }) | Event::Io { handle, .. } => {
-                self.pick(u64::from(*handle))
-            }
+            Event::AddDrive(node::event::DriveParams { handle, .. })
+            | Event::Io { handle, .. }
+            | Event::StopDrive { handle, .. }
+            | Event::CacheEnabled { handle } => self.pick(u64::from(*handle)),
             Event::Accepted { link, .. } | Event::Dialled { link } | Event::LinkClosed { link } => {
                 let (shard, own) = split(*link);
                 *link = own;
