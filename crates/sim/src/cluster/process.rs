@@ -33,20 +33,8 @@ impl World {
         }
         machine.forget_process();
         machine.processes += 1;
-        let params = NodeParams {
-            cluster: self.metad.cluster(),
-            node: machine.id,
-            process: ProcessNumber(machine.processes),
-            shard: ShardId::ONLY,
-            boot_id: machine.boot,
-            seed: machine.rng.next(),
-            new_cipher: crate::workload::encryption::new_cipher,
-        };
-        let count = self.scenario.shard_count(machine.id, machine.processes);
-        if count > 1 {
-            self.counts.checked(Property::Shards, 1);
-        }
-        machine.node = Some(Box::new(Shards::new(&params, count, self.bugs, machine.clock.local(now))));
+        self.create_shards(host);
+        let machine = &mut self.hosts[host];
         let run_id = machine.run_id;
         let (mut drives, mut reset) = (vec![], vec![]);
         for (i, d) in machine.disks.iter_mut().enumerate() {
@@ -95,6 +83,25 @@ impl World {
                 self.schedule(after, Scheduled::Input { host, run_id, input: add });
             }
         }
+    }
+
+    /// Creates the state machines of a new process.
+    fn create_shards(&mut self, host: HostIndex) {
+        let (now, machine) = (self.now, &mut self.hosts[host]);
+        let params = NodeParams {
+            cluster: self.metad.cluster(),
+            node: machine.id,
+            process: ProcessNumber(machine.processes),
+            shard: ShardId::ONLY,
+            boot_id: machine.boot,
+            seed: machine.rng.next(),
+            new_cipher: crate::workload::encryption::new_cipher,
+        };
+        let count = self.scenario.shard_count(machine.id, machine.processes);
+        if count > 1 {
+            self.counts.checked(Property::Shards, 1);
+        }
+        machine.node = Some(Box::new(Shards::new(&params, count, self.bugs, machine.clock.local(now))));
     }
 
     pub fn drive_opened(&mut self, host: HostIndex, disk: usize, drive: DriveId) {
