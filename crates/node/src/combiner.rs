@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 /// The most measurements that may wait for further parts. metad repeats one that is dropped.
 const MEASUREMENTS_MAX: usize = 256;
 
-/// What the I/O layer must do after [`Combiner::submit`].
+/// The action that the I/O layer must take after [`Combiner::submit`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Combined {
     /// Send a request to metad.

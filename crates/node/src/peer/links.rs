@@ -236,7 +236,7 @@ impl Links {
                 if let Reply::DriveState { drive, failed, in_doubt } = &frame.reply {
                     link.on_drive_state(*drive, *failed, in_doubt);
                 }
-                // Sessions hear nothing from a node before they learn that it is connected.
+                // Sessions receive nothing from a node before they learn that it is connected.
                 if self.bundle(to).is_some() {
                     Incoming::Reply { peer: to, frame }
                 } else {

@@ -7,7 +7,7 @@ use proto::{Payload, Span};
 use store::event::DeviceSettings;
 use store::{Effect, Event, IoOp, MountParams};
 
-/// What a bench has done for some requests.
+/// The operations that a bench has performed for some requests.
 #[derive(Default)]
 struct Outcome {
     /// The operations on the drive, from the end of the iteration on.

@@ -139,7 +139,7 @@ impl LoopDevice {
 }
 
 /// Moves a cluster's drives to loop devices, because a file cannot be declared as protected against power loss. With
-/// `declare`, blockd is told that they are protected.
+/// `declare`, they are declared as protected.
 fn use_block_devices(cluster: &Cluster, declare: bool) -> Result<()> {
     // blockd accepts only the kind of name that udev creates, in a directory below /dev.
     let links = tempfile::tempdir_in("/dev/shm")?;
