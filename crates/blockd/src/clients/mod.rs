@@ -61,6 +61,9 @@ struct Record {
     disconnected_secs: u64,
     #[serde(skip)]
     connections: usize,
+    /// The shard of the latest connection.
+    #[serde(skip)]
+    shard: u8,
     /// The change that created the record. It is 0 for a record that was loaded.
     #[serde(skip)]
     created_by: u64,
@@ -102,13 +105,20 @@ impl Clients {
         self.records.get(key).map(|record| record.disk)
     }
 
-    /// Counts a connection that is about to be given `disk`. It must wait for [`Clients::is_durable`].
-    pub fn connect(&mut self, key: &Key, disk: Disk) {
+    /// Returns the shard on which a fenced client still has a connection.
+    #[must_use]
+    pub fn fenced_on(&self, key: &Key) -> Option<u8> {
+        let record = self.records.get(key)?;
+        (record.connections > 0 && record.disk.point == ResumePoint::Fenced).then_some(record.shard)
+    }
+
+    /// Counts a connection on `shard` that is about to be given `disk`. It must wait for [`Clients::is_durable`].
+    pub fn connect(&mut self, key: &Key, disk: Disk, shard: u8) {
         let record = self.records.entry(key.clone()).or_insert_with(|| {
             self.changes += 1;
-            Record { disk, disconnected_secs: 0, connections: 0, created_by: self.changes }
+            Record { disk, disconnected_secs: 0, connections: 0, shard, created_by: self.changes }
         });
-        record.connections += 1;
+        (record.connections, record.shard) = (record.connections + 1, shard);
         self.changes += u64::from(std::mem::take(&mut record.disconnected_secs) > 0);
         self.advance(key, disk.point);
     }

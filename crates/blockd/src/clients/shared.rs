@@ -54,6 +54,12 @@ impl SharedClients {
         self.locked().get(key)
     }
 
+    /// See [`Clients::fenced_on`].
+    #[must_use]
+    pub fn fenced_on(&self, key: &Key) -> Option<u8> {
+        self.locked().fenced_on(key)
+    }
+
     /// Like [`Clients::get`], but only for a record that [is durable](Clients::is_durable).
     #[must_use]
     pub fn get_durable(&self, key: &Key) -> Option<Disk> {

@@ -33,7 +33,7 @@ fn save(clients: &mut Clients) -> String {
 /// Returns saved records with one connection for each key, and their file.
 fn connected(keys: &[Key]) -> (Clients, String) {
     let mut clients = Clients::load("", BOOT).unwrap();
-    keys.iter().for_each(|key| clients.connect(key, disk(1)));
+    keys.iter().for_each(|key| clients.connect(key, disk(1), 0));
     let text = save(&mut clients);
     (clients, text)
 }
@@ -41,9 +41,9 @@ fn connected(keys: &[Key]) -> (Clients, String) {
 #[test]
 fn record_is_durable_only_after_a_save_that_includes_it() {
     let mut clients = Clients::default();
-    clients.connect(&remote(), disk(1));
+    clients.connect(&remote(), disk(1), 0);
     assert!(clients.begin_save().is_some());
-    clients.connect(&this_process(), disk(1));
+    clients.connect(&this_process(), disk(1), 0);
     assert_eq!(clients.begin_save(), None, "saves must not overtake each other");
     clients.finish_save(Time::ZERO, true);
     assert!(clients.is_durable(&remote()) && !clients.is_durable(&this_process()));
@@ -60,7 +60,7 @@ fn latest_point_and_a_fence_survive_a_restart() {
     let (mut clients, _) = connected(&[remote(), this_process()]);
     clients.advance(&remote(), disk(2).point);
     clients.advance(&this_process(), ResumePoint::Fenced);
-    clients.connect(&this_process(), disk(3));
+    clients.connect(&this_process(), disk(3), 0);
     let restarted = Clients::load(&save(&mut clients), BOOT).unwrap();
     assert_eq!(restarted.get(&remote()), Some(disk(2)));
     assert_eq!(restarted.get(&this_process()).unwrap().point, ResumePoint::Fenced);
@@ -73,7 +73,7 @@ fn only_a_deliberate_close_of_the_last_connection_ends_a_guest() {
     clients.disconnect(Time::ZERO, &remote(), true);
     clients.disconnect(Time::ZERO, &remote(), false);
     assert_eq!(clients.get(&remote()), Some(disk(1)));
-    clients.connect(&remote(), disk(1));
+    clients.connect(&remote(), disk(1), 0);
     clients.disconnect(Time::ZERO, &remote(), true);
     assert_eq!((clients.get(&remote()), save(&mut clients)), (None, String::new()));
 }
@@ -110,4 +110,16 @@ fn client_that_never_closes_its_volumes_displaces_only_its_own_records() {
     all.iter().for_each(|key| clients.disconnect(Time::ZERO, key, false));
     let forgotten: Vec<&Key> = all.iter().filter(|key| clients.get(key).is_none()).collect();
     assert_eq!(forgotten, [&all[1]]);
+}
+
+#[test]
+fn a_fenced_client_is_found_on_its_shard_while_it_is_connected() {
+    let (mut clients, key) = (Clients::load("", BOOT).unwrap(), remote());
+    clients.connect(&key, disk(1), 2);
+    save(&mut clients);
+    assert_eq!(clients.fenced_on(&key), None);
+    clients.advance(&key, ResumePoint::Fenced);
+    assert_eq!(clients.fenced_on(&key), Some(2));
+    clients.disconnect(Time::ZERO, &key, false);
+    assert_eq!(clients.fenced_on(&key), None);
 }

@@ -138,7 +138,13 @@ impl Hub {
     /// Fails with [`ExportError::OtherShard`] if a client that has moved `moves` times should not try this shard.
     pub(super) fn check_shard(&self, key: &Key, moves: u8) -> Result<(), Refusal> {
         let point = self.records.get(key).map(|disk| disk.point);
-        match self.routes.redirect(&key.volume, point, moves) {
+        // A fenced client may have just closed its old connection in order to start over. Only the shard of that
+        // connection is sure to see the close before the new open.
+        let shard = match self.records.fenced_on(key).filter(|_| moves == 0) {
+            Some(shard) => Some(shard).filter(|shard| *shard != self.routes.shard.index),
+            None => self.routes.redirect(&key.volume, point, moves),
+        };
+        match shard {
             Some(shard) => Err(Refusal::new(&self.node, &key.volume, ExportError::OtherShard(shard))),
             None => Ok(()),
         }
@@ -360,7 +366,7 @@ impl Hub {
             self.routes.opened(entry.route.insert(volume_name(name).into()));
         }
         entry.phase = phase;
-        self.records.change().connect(&entry.key, disk);
+        self.records.change().connect(&entry.key, disk, self.routes.shard.index);
         self.look_up_limits(export);
         self.ready_if_recorded(export)
     }
