@@ -34,7 +34,6 @@ use node::{DriveState, LinkId, PendingAttachment};
 use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
 use proto::{BranchId, DriveId, Generation, MountId, NodeId, Time};
 use std::collections::BTreeMap;
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use store::event::Failure;
 use store::{IoId, IoResult};
@@ -156,13 +155,8 @@ pub enum ToShard {
         /// The connection.
         socket: Socket,
     },
-    /// Another shard of this process has connected.
-    Sibling {
-        /// This node.
-        node: NodeId,
-        /// One end of a socket pair.
-        socket: OwnedFd,
-    },
+    /// Input on a link to another shard of this process.
+    Sibling(crate::shard::siblings::Message),
     /// An attempt to connect to a node has ended.
     Dialled {
         /// The link.

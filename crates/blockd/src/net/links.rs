@@ -1,15 +1,12 @@
 //! TCP connections between nodes. This module moves bytes and enforces membership. The [`Handshaker`] authenticates
 //! the peers, and the state machine handles framing.
 //!
-//! A link to another shard of this process, a *sibling*, is a Unix socket pair. It needs no authentication, and does not
-//! count as traffic with a peer.
-//!
 //! The state machine assigns the ids of outgoing links. Incoming links get ids with the top bit set, so the
 //! two ranges cannot collide.
 //!
 //! # Invariants
 //!
-//! - The peer of every TCP link has proved its identity, was a member when it connected, and has not been removed since.
+//! - The peer of every link has proved its identity, was a member when it connected, and has not been removed since.
 
 use super::{Handshaker, Socket, SocketOp, Stream, Target};
 use crate::ring::{Errno, Outgoing, Ring};
@@ -19,8 +16,6 @@ use node::{Event, LinkId};
 use proto::access::AccessList;
 use proto::{Map, NodeId};
 use std::collections::{BTreeMap, VecDeque};
-use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
 use std::time::Duration;
 use tokio::task::AbortHandle;
 
@@ -29,9 +24,6 @@ use tokio::task::AbortHandle;
 const UNSENT_MAX: usize = 256 << 20;
 /// The bit that marks the id of an incoming link.
 const INCOMING_BIT: u64 = 1 << 63;
-/// The send buffer that a link to a sibling asks for, in bytes. It is the size to which TCP's grows by default. The kernel
-/// limits it to `net.core.wmem_max`.
-const SIBLING_BUFFER_BYTES: usize = 4 << 20;
 
 struct Link {
     stream: Stream,
@@ -41,12 +33,6 @@ struct Link {
     /// Bytes queued for sending, and bytes received.
     sent: u64,
     received: u64,
-}
-
-impl Link {
-    fn is_sibling(&self) -> bool {
-        self.stream.key().is_none()
-    }
 }
 
 /// The traffic on all past and present links with one node.
@@ -89,8 +75,7 @@ impl Links {
     ///
     /// The links of nodes that a restored metad does not know yet stay open, so that guests continue meanwhile.
     pub fn set_members(&mut self, ring: &mut Ring<Tag>, list: &AccessList, events: &mut VecDeque<Event>) {
-        let peers = self.links.iter().filter(|(_, entry)| !entry.is_sibling());
-        let removed = peers.filter(|(_, Link { peer, stream, .. })| {
+        let removed = self.links.iter().filter(|(_, Link { peer, stream, .. })| {
             list.removed.contains(peer) || list.nodes.get(peer).is_some_and(|key| Some(*key) != stream.key())
         });
         for (link, node) in removed.map(|(link, entry)| (*link, entry.peer)).collect::<Vec<_>>() {
@@ -103,38 +88,9 @@ impl Links {
 
     /// Takes over an incoming connection from `peer`, or closes it if that is not a member.
     pub fn accept(&mut self, ring: &mut Ring<Tag>, peer: NodeId, socket: Socket) -> Option<Event> {
-        let link = self.next_incoming();
-        self.add(ring, link, peer, socket).then_some(Event::Accepted { link, peer })
-    }
-
-    /// Takes over the socket that [`Links::dial_sibling`] has returned to another shard of this `node`.
-    pub fn accept_sibling(&mut self, ring: &mut Ring<Tag>, node: NodeId, socket: OwnedFd) -> Event {
-        let link = self.next_incoming();
-        self.insert(ring, link, node, Socket::local(socket));
-        Event::Accepted { link, peer: node }
-    }
-
-    fn next_incoming(&mut self) -> LinkId {
+        let link = LinkId(INCOMING_BIT | self.accepted);
         self.accepted += 1;
-        LinkId(INCOMING_BIT | (self.accepted - 1))
-    }
-
-    /// Establishes a link to another shard of this `node`, and returns the socket for that shard.
-    ///
-    /// # Errors
-    /// Fails if the sockets cannot be created.
-    pub fn dial_sibling(
-        &mut self,
-        ring: &mut Ring<Tag>,
-        link: LinkId,
-        node: NodeId,
-    ) -> std::io::Result<OwnedFd> {
-        let (ours, theirs) = UnixStream::pair()?;
-        for socket in [&ours, &theirs] {
-            rustix::net::sockopt::set_socket_send_buffer_size(socket, SIBLING_BUFFER_BYTES)?;
-        }
-        self.insert(ring, link, node, Socket::local(ours.into()));
-        Ok(theirs.into())
+        self.add(ring, link, peer, socket).then_some(Event::Accepted { link, peer })
     }
 
     fn add(&mut self, ring: &mut Ring<Tag>, link: LinkId, peer: NodeId, socket: Socket) -> bool {
@@ -143,14 +99,10 @@ impl Links {
             tracing::debug!(node = %peer, "refusing a peer connection: the node is not a member");
             return false;
         }
-        self.insert(ring, link, peer, socket);
-        true
-    }
-
-    fn insert(&mut self, ring: &mut Ring<Tag>, link: LinkId, peer: NodeId, socket: Socket) {
         let mut stream = Stream::new(ring, socket);
         stream.receive(ring, Tag::Link(link, SocketOp::Receive));
         self.links.insert(link, Link { stream, peer, dirty: false, sent: 0, received: 0 });
+        true
     }
 
     /// Starts an outgoing connection to another node. `from` is the index of this shard.
@@ -174,9 +126,7 @@ impl Links {
         if let Some(entry) = self.links.get_mut(&link) {
             entry.stream.received(buf, len);
             entry.received += len as u64;
-            if !entry.is_sibling() {
-                self.bytes_in += len as u64;
-            }
+            self.bytes_in += len as u64;
         }
     }
 
@@ -205,9 +155,7 @@ impl Links {
     pub fn send(&mut self, ring: &mut Ring<Tag>, link: LinkId, bytes: proto::Frames) -> Option<Event> {
         let entry = self.links.get_mut(&link)?;
         entry.sent += bytes.len() as u64;
-        if !entry.is_sibling() {
-            self.bytes_out += bytes.len() as u64;
-        }
+        self.bytes_out += bytes.len() as u64;
         entry.stream.out().push_frames(bytes);
         if entry.stream.out().len() > UNSENT_MAX {
             tracing::warn!(
@@ -265,26 +213,19 @@ impl Links {
     pub fn close(&mut self, ring: &mut Ring<Tag>, link: LinkId) -> bool {
         let dialling = self.dialling.remove(&link).map(|(_, task)| task.abort());
         let established = self.links.remove(&link).map(|entry| {
-            if !entry.is_sibling() {
-                let closed = self.closed.entry(entry.peer).or_default();
-                closed.sent += entry.sent;
-                closed.received += entry.received;
-            }
+            let closed = self.closed.entry(entry.peer).or_default();
+            closed.sent += entry.sent;
+            closed.received += entry.received;
             entry.stream.close(ring, Tag::Link(link, SocketOp::Send));
         });
         dialling.or(established).is_some()
-    }
-
-    /// Returns the established links to other nodes.
-    fn with_peers(&self) -> impl Iterator<Item = &Link> {
-        self.links.values().filter(|entry| !entry.is_sibling())
     }
 
     /// Returns the traffic with each node. This makes one system call per link.
     #[must_use]
     pub fn traffic(&self, ring: &Ring<Tag>) -> BTreeMap<NodeId, PeerTraffic> {
         let mut peers = self.closed.clone();
-        for link in self.with_peers() {
+        for link in self.links.values() {
             let traffic = peers.entry(link.peer).or_default();
             traffic.sent += link.sent;
             traffic.received += link.received;
@@ -298,12 +239,12 @@ impl Links {
     /// Returns the number of links to other nodes, including outgoing ones that are still connecting.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.with_peers().count() + self.dialling.len()
+        self.links.len() + self.dialling.len()
     }
 
     /// Returns the number of links to other nodes that are not encrypted.
     #[must_use]
     pub fn unencrypted(&self) -> usize {
-        self.with_peers().filter(|entry| !entry.stream.is_encrypted()).count()
+        self.links.values().filter(|entry| !entry.stream.is_encrypted()).count()
     }
 }

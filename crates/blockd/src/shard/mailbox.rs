@@ -1,7 +1,7 @@
 //! A queue for messages from other threads to the shard.
 //!
 //! A sender signals an eventfd when it makes the queue non-empty, which wakes the shard's io_uring. The shard
-//! takes the queue's lock only after such a wakeup, so guest I/O never touches it.
+//! takes the queue's lock only after such a wakeup, so guest I/O touches it only if it involves another shard.
 
 use crate::sys;
 use std::fs::File;

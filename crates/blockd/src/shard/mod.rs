@@ -20,6 +20,7 @@ pub mod mailbox;
 mod notice;
 pub mod placement;
 mod shared_cache;
+pub mod siblings;
 pub mod status;
 
 use crate::control::{Status, ToControl, ToShard};
@@ -39,6 +40,7 @@ use proto::access::AccessList;
 use proto::control::WatchUpdate;
 use proto::{DriveId, NodeId, ShardId, Span, Time};
 use shared_cache::SharedCache;
+use siblings::{Input, Siblings};
 use status::ShardStatus;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -118,8 +120,8 @@ pub enum StopOutcome {
 /// The event loop, with the state machine `C` and all sockets and drives that it uses.
 pub struct Shard<C> {
     id: ShardId,
-    /// The node and all its shards, unless this shard stands alone.
-    siblings: Option<(NodeId, Group)>,
+    /// The links to the node's other shards, unless this shard stands alone.
+    siblings: Option<Siblings>,
     machine: C,
     ring: Ring<Tag>,
     handshaker: Handshaker,
@@ -131,6 +133,8 @@ pub struct Shard<C> {
     mailbox: Mailbox<ToShard>,
     /// The mailbox's eventfd.
     mail: Fd,
+    /// Whether that eventfd was signalled in this iteration.
+    has_mail: bool,
     /// Sends a message to the control thread.
     control: Box<dyn Fn(ToControl)>,
     /// The shutdown deadline, once a stop was requested.
@@ -171,6 +175,7 @@ impl<C: StateMachine> Shard<C> {
             listeners: Vec::new(),
             mailbox,
             mail,
+            has_mail: false,
             control: Box::new(control),
             stop_deadline: None,
             stopped: false,
@@ -200,7 +205,7 @@ impl<C: StateMachine> Shard<C> {
     /// Makes this the shard `index` among the `shards` of `node`, which share `exports`. Call it before [`Shard::run`].
     pub fn join(&mut self, node: NodeId, index: u8, shards: Group, exports: NodeWide) {
         self.id = ShardId { index, count: shards.count() };
-        self.siblings = Some((node, shards));
+        self.siblings = Some(Siblings::new(node, index, shards));
         self.exports.share(self.id, exports);
     }
 
@@ -238,11 +243,17 @@ impl<C: StateMachine> Shard<C> {
             // time to check that a lease covered a read, so it must not be earlier than the read's
             // completion.
             let ready = self.ring.ready();
-            let now = sys::now();
+            let mut now = sys::now();
             self.exports.begin_iteration(&mut self.ring, now);
             for _ in 0..ready {
                 let Some(completion) = self.ring.completion() else { break };
                 self.completed(now, completion);
+            }
+            if std::mem::take(&mut self.has_mail) {
+                // A sibling's reply may be newer than `now`, so the same rule requires a new reading of the clock.
+                let messages = self.mailbox.take();
+                now = sys::now();
+                messages.into_iter().for_each(|message| self.handle_message(now, message));
             }
             // `due` dates from the end of the previous iteration. The end-of-iteration event covers any timer
             // that has become due since.
@@ -334,8 +345,8 @@ impl<C: StateMachine> Shard<C> {
             (self.control)(message);
         }
         for (shard, call) in self.exports.hub.to_siblings.drain(..) {
-            let (_, shards) = self.siblings.as_ref().expect("only a shard in a group has siblings");
-            shards.get(shard).send(ToShard::Exports(call));
+            let siblings = self.siblings.as_ref().expect("only a shard in a group has siblings");
+            siblings.shards.get(shard).send(ToShard::Exports(call));
         }
         any
     }
@@ -364,9 +375,7 @@ impl<C: StateMachine> Shard<C> {
             Tag::Accept(listener) => self.accepted(now, listener, completion.outcome),
             Tag::Mail => {
                 self.ring.event(self.mail, Tag::Mail);
-                for message in self.mailbox.take() {
-                    self.handle_message(now, message);
-                }
+                self.has_mail = true;
             }
         }
     }
@@ -461,10 +470,7 @@ impl<C: StateMachine> Shard<C> {
                 self.pending.extend(self.links.accept(&mut self.ring, peer, socket));
                 self.deliver_pending(now);
             }
-            ToShard::Sibling { node, socket } => {
-                let event = self.links.accept_sibling(&mut self.ring, node, socket);
-                self.deliver(now, event);
-            }
+            ToShard::Sibling(message) => self.receive_from_sibling(now, message),
             ToShard::Dialled { link, socket } => {
                 self.pending.extend(self.links.dialled(&mut self.ring, link, socket));
                 self.deliver_pending(now);
@@ -517,20 +523,36 @@ impl<C: StateMachine> Shard<C> {
         self.deliver(now, Event::Shutdown);
     }
 
+    fn receive_from_sibling(&mut self, now: Time, message: siblings::Message) {
+        match self.siblings.as_mut().and_then(|siblings| siblings.receive(message)) {
+            Some(Input::Event(event)) => self.deliver(now, event),
+            Some(Input::Frames { link, frames, returned }) => {
+                returned.into_iter().for_each(|frames| self.machine.recycle(frames.into_buffer()));
+                for bytes in frames.slices().filter(|bytes| !bytes.is_empty()) {
+                    // The previous slice may have made the state machine close the link.
+                    if self.sibling_link(link).is_some() {
+                        self.machine.received(now, link, bytes);
+                        self.drain(now);
+                    }
+                }
+                if let Some(siblings) = &mut self.siblings {
+                    siblings.processed(link, frames);
+                }
+            }
+            None => {}
+        }
+    }
+
+    /// Returns the siblings if `link` is an open link to one of them.
+    fn sibling_link(&mut self, link: LinkId) -> Option<&mut Siblings> {
+        self.siblings.as_mut().filter(|siblings| siblings.has(link))
+    }
+
     fn dial(&mut self, link: LinkId, target: Target) {
-        let Some((node, shards)) = self.siblings.as_ref().filter(|(node, _)| *node == target.node) else {
-            return self.links.dial(&self.handshaker, self.id.index, link, target);
-        };
-        self.pending.push_back(match self.links.dial_sibling(&mut self.ring, link, *node) {
-            Ok(socket) => {
-                shards.get(target.shard).send(ToShard::Sibling { node: *node, socket });
-                Event::Dialled { link }
-            }
-            Err(error) => {
-                tracing::warn!(shard = target.shard, %error, "cannot connect to another shard");
-                Event::LinkClosed { link }
-            }
-        });
+        match self.siblings.as_mut().filter(|siblings| siblings.node == target.node) {
+            Some(siblings) => self.pending.push_back(siblings.dial(link, target.shard)),
+            None => self.links.dial(&self.handshaker, self.id.index, link, target),
+        }
     }
 
     /// Executes all pending effects of the state machine.
@@ -540,17 +562,17 @@ impl<C: StateMachine> Shard<C> {
                 Effect::Io { handle, io, op } => {
                     self.pending.extend(self.drives.io(&mut self.ring, now, handle, io, op));
                 }
-                Effect::Send { link, bytes } => {
-                    if let Some(event) = self.links.send(&mut self.ring, link, bytes) {
-                        self.pending.push_back(event);
-                    }
-                }
+                Effect::Send { link, bytes } => match self.sibling_link(link) {
+                    Some(siblings) => siblings.send(link, bytes),
+                    None => self.pending.extend(self.links.send(&mut self.ring, link, bytes)),
+                },
                 Effect::Dial { link, to, shard, address } => {
                     self.dial(link, Target { node: to, shard, address })
                 }
-                Effect::CloseLink { link } => {
-                    self.links.close(&mut self.ring, link);
-                }
+                Effect::CloseLink { link } => match self.sibling_link(link) {
+                    Some(siblings) => siblings.close(link),
+                    None => _ = self.links.close(&mut self.ring, link),
+                },
                 Effect::Meta { token, request } => (self.control)(ToControl::Meta { token, request }),
                 Effect::SharedCacheGet { token, names } => {
                     self.shared_cache.get(self.mailbox.sender(), token, names)
