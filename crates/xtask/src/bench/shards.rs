@@ -18,6 +18,8 @@ const VOLUMES: usize = 8;
 /// The names of the contenders.
 const ONE: &str = "one shard";
 const TWO: &str = "two shards";
+/// Two shards with twice the queue depth, so that each has as many requests in flight as the single one.
+const DOUBLED: &str = "two shards, twice the depth";
 /// The limit on the CPU time per I/O with two shards, relative to that with one.
 const MAX_CPU_RATIO: f64 = 1.15;
 /// The limit on the busier shard's share of a node's CPU time.
@@ -56,17 +58,18 @@ pub fn run(options: &Options) -> Result<()> {
     }
     prerequisites::require(&["fio"])?;
     let (host, size_mib) = (Host::dist()?, if options.quick { 16 } else { 64 });
-    let subjects = [(ONE, Subject::start(&host, 1, size_mib)?), (TWO, Subject::start(&host, 2, size_mib)?)];
-    let related = &[subjects[0].1.cluster.pids(None)?, subjects[1].1.cluster.pids(None)?].concat();
+    let subjects = [Subject::start(&host, 1, size_mib)?, Subject::start(&host, 2, size_mib)?];
+    let related = &[subjects[0].cluster.pids(None)?, subjects[1].cluster.pids(None)?].concat();
     let mut results = Shards { machine: compare::describe_machine(options)?, jobs: Vec::new() };
     for (title, pattern, queue_depth) in JOBS {
         eprintln!("Measuring {title}");
         let job = Job { pattern, block_size: "4k", queue_depth, secs: options.secs(), size_mib };
-        let contenders =
-            subjects.iter().map(|(name, s)| Contender::new(name, move || s.measure(job, related)));
-        results.jobs.push(interleave(options.rounds(5), contenders.collect())?);
+        let deeper = Job { queue_depth: 2 * queue_depth, ..job };
+        let runs = [(ONE, &subjects[0], job), (TWO, &subjects[1], job), (DOUBLED, &subjects[1], deeper)];
+        let contenders = runs.map(|(name, s, job)| Contender::new(name, move || s.measure(job, related)));
+        results.jobs.push(interleave(options.rounds(5), contenders.into())?);
     }
-    subjects.into_iter().try_for_each(|(_, subject)| subject.cluster.destroy())?;
+    subjects.into_iter().try_for_each(|subject| subject.cluster.destroy())?;
     print!("{}", results.text());
     options.finish(&results)?;
     if options.quick {
@@ -209,6 +212,9 @@ impl Shards {
         let mut text = table_header(1, &[&["Measured"][..], &titles].concat());
         text +=
             &(compared("IOPS", |sample| sample.iops) + &compared("CPU µs per I/O", |sample| sample.cpu_us));
+        text += &line("CPU µs per I/O, ratio if two shards get twice the depth", &|job| {
+            figure(self.jobs[job].ratio(DOUBLED, ONE, |sample| sample.cpu_us).unwrap_or(0.0))
+        });
         text += &split("Split of the guests' requests", "n1", "requests");
         text += &split("Split of the CPU time on the guests' node", "n1", "cpu_us");
         text += &split("Split of the CPU time on another node", "n2", "cpu_us");
