@@ -28,6 +28,8 @@ const MIN_SPEED_RATIO: f64 = 0.7;
 const MIN_NODE_SHARE: f64 = 0.1;
 const GUEST: Job = Job { pattern: "randrw", block_size: "4k", queue_depth: 4, secs: 10, size_mib: 512 };
 const USED_BYTES: &str = "blockd_drive_used_bytes";
+/// The space in use while `data` has one copy.
+const BASE_BYTES: u64 = (DATA_MIB + 3 * GUEST.size_mib) << 20;
 const VOLUMES: [&str; 2] = ["data", "guest"];
 
 /// The bytes that each live blockd has read from and written to its drive, in that order.
@@ -58,8 +60,6 @@ impl Speeds {
 /// A cluster on which a rebuild can be measured repeatedly.
 pub struct Bench {
     cluster: Cluster,
-    /// The space in use while `data` has one copy.
-    used_bytes: u64,
 }
 
 impl Bench {
@@ -70,7 +70,9 @@ impl Bench {
             cluster.create_volume(volume, &format!("{mib}MiB --copies {copies}"))?;
             cluster.fio("n1", volume, &fill_options(mib))?.finish()?;
         }
-        Ok(Bench { used_bytes: cluster.metric(USED_BYTES)?, cluster })
+        // The metric dates from each node's last heartbeat.
+        wait_until("the nodes to report their data", 60, || Ok(cluster.metric(USED_BYTES)? >= BASE_BYTES))?;
+        Ok(Bench { cluster })
     }
 
     /// Measures all four speeds in about 25 s. Without `pace`, the cluster's setting is left as it is.
@@ -97,8 +99,7 @@ impl Bench {
 
     /// Starts a rebuild, measures it for `secs` after a warm-up, and undoes it. Returns its speed in MiB/s.
     fn rebuild(&self, warm_up_secs: u64, secs: u64) -> Result<f64> {
-        let copied =
-            || Ok::<_, anyhow::Error>(self.cluster.metric(USED_BYTES)?.saturating_sub(self.used_bytes));
+        let copied = || Ok::<_, anyhow::Error>(self.cluster.metric(USED_BYTES)?.saturating_sub(BASE_BYTES));
         self.cluster.ctl("volume set data copies=3")?;
         sleep(Duration::from_secs(warm_up_secs));
         let (start, before) = (Instant::now(), copied()?);
