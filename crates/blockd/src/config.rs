@@ -180,8 +180,9 @@ impl Config {
         if let Some(i) = (1..drives.len()).find(|&i| drives[..i].contains(&drives[i])) {
             return Err(format!("drives: \"{}\" is listed twice", drives[i].display()));
         }
-        // A kernel name such as /dev/sda may belong to another drive after a reboot.
-        let is_stable = |path: &Path| path.starts_with("/dev") && path.components().count() > 3;
+        // A kernel name such as /dev/sda, or a slot in /dev/disk/by-path, may belong to another drive after a reboot.
+        let stable = ["/dev/disk/by-id", "/dev/disk/by-partuuid"].map(|dir| Some(Path::new(dir)));
+        let is_stable = |path: &Path| stable.contains(&path.parent()) && path.file_name().is_some();
         if let Some(path) = self.power_loss_protected.iter().find(|path| !is_stable(path)) {
             return Err(format!(
                 "power_loss_protected: \"{}\" is not a stable name of a block device. Use its link in \
@@ -300,6 +301,8 @@ mod tests {
             ("metad = ['a:1']\nlog = 'a=b=c'", "log: invalid log filter"),
             ("metad = ['a:1']\npower_loss_protected = ['/dev/sda']", "\"/dev/sda\" is not a stable name"),
             ("metad = ['a:1']\npower_loss_protected = ['/srv/a/file']", "is not a stable name"),
+            ("metad = ['a:1']\npower_loss_protected = ['/dev/disk/by-path/a']", "is not a stable name"),
+            ("metad = ['a:1']\npower_loss_protected = ['/dev/disk/by-id/../../sda']", "is not a stable name"),
             ("shards = 0", "shards: must be \"auto\" or a number from 1 to 16"),
             ("shards = 17", "shards: must be"),
             ("shards = 'all'", "shards: must be"),

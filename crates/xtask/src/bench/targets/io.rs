@@ -141,14 +141,17 @@ impl LoopDevice {
 /// Moves a cluster's drives to loop devices, because a file cannot be declared as protected against power loss. With
 /// `declare`, they are declared as protected.
 fn use_block_devices(cluster: &Cluster, declare: bool) -> Result<()> {
-    // blockd accepts only the kind of name that udev creates, in a directory below /dev.
-    let links = tempfile::tempdir_in("/dev/shm")?;
+    // blockd accepts only links in udev's directory, which has none for loop devices.
+    const STABLE_NAMES: &str = "/dev/disk/by-id";
+    let mut links = Vec::new();
     for node in cluster.nodes() {
         cluster.signal(&node, "TERM")?;
-        let (device, link) = (LoopDevice::replace(&cluster.drive_path(&node))?, links.path().join(&node));
+        let device = LoopDevice::replace(&cluster.drive_path(&node))?;
         if declare {
-            symlink(&device.path, &link)?;
-            cluster.edit_config(&node, "", &format!("power_loss_protected = [{link:?}]\n"))?;
+            std::fs::create_dir_all(STABLE_NAMES)?;
+            let link = tempfile::Builder::new().make_in(STABLE_NAMES, |link| symlink(&device.path, link))?;
+            cluster.edit_config(&node, "", &format!("power_loss_protected = [{:?}]\n", link.path()))?;
+            links.push(link);
         }
         cluster.start(&node)?;
     }
