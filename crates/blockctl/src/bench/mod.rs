@@ -110,7 +110,7 @@ impl Bench {
 
         let scratch = Scratch { runtime, control: context.control()?, name, node };
         let measured = scratch.measure(self.secs);
-        let (name, deleted) = (&scratch.name, scratch.delete(measured.is_ok()));
+        let (name, deleted) = (&scratch.name, scratch.delete());
         match (measured, deleted) {
             (Ok(report), Ok(())) => Ok(report.output(&self.require)),
             (Err(error), Ok(())) => Err(error.cause(format!("the scratch volume {name} was deleted"))),
@@ -192,15 +192,16 @@ impl Scratch {
                 }
             }
         }
+        interrupt::check()?;
         assert_eq!(results.len(), TESTS.len(), "the I/O thread has panicked");
         Ok(results)
     }
 
-    /// Deletes the volume. Unless the tests have `finished`, the I/O thread may still have it open.
-    fn delete(&self, finished: bool) -> Result<()> {
+    /// Deletes the volume. After a signal, the I/O thread closes it too, unless a request hangs.
+    fn delete(&self) -> Result<()> {
         self.runtime.block_on(async {
-            let detached = finished
-                && volume::wait_for(&self.control, &self.name, "detached", DETACH_TIMEOUT).await.is_ok();
+            let detached =
+                volume::wait_for(&self.control, &self.name, "detached", DETACH_TIMEOUT).await.is_ok();
             let request = v1::DeleteVolumeRequest {
                 name: self.name.clone(),
                 force: if detached { String::new() } else { "its benchmark has ended".into() },
@@ -220,11 +221,14 @@ fn check_space(volume: &v1::Volume, drives: &[v1::Drive]) -> Result<()> {
     for share in &volume.shares {
         let Some(drive) = drives.iter().find(|drive| drive.id == share.drive) else { continue };
         let needed = (u64::from(share.chunks) * volume.chunk_bytes).min(volume.size);
-        if drive.used + needed > drive.capacity / 100 * FILL_PERCENT_MAX {
+        // Each slice fills up by itself, and any of them may have all of the share's chunks.
+        let slices = drive.slices.iter().map(|slice| ("could fill a slice of", slice.used, slice.capacity));
+        let mut parts = [("would fill", drive.used, drive.capacity)].into_iter().chain(slices);
+        let overfilled = parts.find(|(_, used, capacity)| used + needed > capacity / 100 * FILL_PERCENT_MAX);
+        if let Some((fills, used, capacity)) = overfilled {
             let (path, node) = (&drive.path, &drive.node_name);
-            let [used, capacity, needed] = [drive.used, drive.capacity, needed].map(format_size);
-            let message =
-                format!("the benchmark would fill drive {path} on {node} beyond {FILL_PERCENT_MAX} %");
+            let [used, capacity, needed] = [used, capacity, needed].map(format_size);
+            let message = format!("the benchmark {fills} drive {path} on {node} beyond {FILL_PERCENT_MAX} %");
             return Err(CliError::new(2940, exit::FULL, message)
                 .cause(format!("{used} of {capacity} are in use, and the scratch volume needs {needed}"))
                 .fix("use a smaller --size, or free some space"));
@@ -248,6 +252,9 @@ fn fill_and_test(
     }
     client.flush()?;
     for test in TESTS {
+        if interrupt::check().is_err() {
+            break;
+        }
         let job = Job { pattern: test.pattern, block: test.block, depth: test.depth, run_for, span: None };
         steps.send(Step::Measured(generator::run(uri, &job, Settings::default())?))?;
     }
@@ -268,5 +275,13 @@ mod tests {
             check_space(&volume, &[drive]).map_err(|error| error.code)
         };
         assert_eq!((check(700), check(701)), (Ok(()), Err(2940)));
+
+        let check_slice = |used_mib: u64| {
+            let slice = |used| v1::DriveSlice { capacity: 1000 << 20, used, ..Default::default() };
+            let (used, slices) = (used_mib << 20, vec![slice(0), slice(used_mib << 20)]);
+            let drive = v1::Drive { id: 7, capacity: 2000 << 20, used, slices, ..Default::default() };
+            check_space(&volume, &[drive]).map_err(|error| error.code)
+        };
+        assert_eq!((check_slice(700), check_slice(701)), (Ok(()), Err(2940)));
     }
 }

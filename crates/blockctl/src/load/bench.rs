@@ -4,6 +4,7 @@
 //! Unlike [`run`](super::run()), it does not verify any data.
 
 use super::histogram::Histogram;
+use crate::transfer::interrupt;
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
 use nbd::client::{Command, Outcome};
@@ -131,7 +132,7 @@ pub fn run(uri: &Uri, job: &Job, settings: Settings) -> Result<Measurement, Benc
     let mut latency = Histogram::default();
     loop {
         let now = Instant::now();
-        while now < end && sent.len() < job.depth.max(1) {
+        while now < end && sent.len() < job.depth.max(1) && interrupt::check().is_ok() {
             index = if job.pattern.is_random() { rng.random_range(0..count) } else { (index + 1) % count };
             let offset = index * u64::from(job.block);
             let command = if job.pattern.is_read() {
