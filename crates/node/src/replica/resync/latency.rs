@@ -13,6 +13,12 @@ use proto::Time;
 
 /// The weight of the past when a cycle is added to it. A change of the workload shows within about three cycles.
 const DECAY: f64 = 2.0 / 3.0;
+/// The factor by which the reported cost can fall per cycle, which halves it in about 14 cycles. One stall in a quiet
+/// part makes resyncs look harmless. If they then got nearly all the time, the pause would become too short for their
+/// effects to fade, and the error would persist.
+const PEAK_DECAY: f64 = 0.95;
+/// The highest cost that lingers, so that one outlier cannot slow resyncs down for long.
+const PEAK_MAX: f64 = 150.0;
 /// Guests count as idle after this many cycles without a completion. That includes guests whose writes are blocked
 /// until a resync ends.
 const IDLE_CYCLES: u32 = 3;
@@ -46,6 +52,13 @@ impl Totals {
         add(&mut self.waiting, cycle.waiting);
         add(&mut self.copying, cycle.copying);
     }
+
+    fn cost(&self) -> f64 {
+        // Without a quiet part the quiet latency is zero, which blames resyncs for all waiting.
+        let mean = |requests: Requests| requests.latency / requests.completions.max(1.0);
+        let lost = self.waiting * (1.0 - mean(self.quiet) / mean(self.all).max(1.0)).max(0.0);
+        100.0 * lost / self.copying.max(1.0)
+    }
 }
 
 #[derive(Clone, Copy, Default, Debug)]
@@ -58,6 +71,8 @@ pub(super) struct GuestLatency {
     cycle_end: Time,
     current: Totals,
     past: Totals,
+    /// The highest recent cost, which decays with each cycle.
+    peak_cost: f64,
     /// Counts down the cycles until the guests are idle.
     active_cycles: u32,
 }
@@ -101,6 +116,7 @@ impl GuestLatency {
     fn end_cycle(&mut self) {
         let cycle = std::mem::take(&mut self.current);
         self.past.append(&cycle);
+        self.peak_cost = (self.peak_cost * PEAK_DECAY).max(self.past.cost().min(PEAK_MAX));
         self.active_cycles =
             if cycle.all.completions > 0.0 { IDLE_CYCLES } else { self.active_cycles.saturating_sub(1) };
     }
@@ -119,10 +135,6 @@ impl GuestLatency {
     /// percentage of their speed that they would lose if resyncs never paused. Returns `None` if they are idle.
     #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
     pub fn cost(&self) -> Option<u16> {
-        let Totals { all, quiet, waiting, copying } = self.past;
-        // Without a quiet part the quiet latency is zero, which blames resyncs for all waiting.
-        let mean = |requests: Requests| requests.latency / requests.completions.max(1.0);
-        let lost = waiting * (1.0 - mean(quiet) / mean(all).max(1.0)).max(0.0);
-        (self.active_cycles > 0).then(|| (100.0 * lost / copying.max(1.0)).round() as u16)
+        (self.active_cycles > 0).then(|| self.past.cost().max(self.peak_cost).round() as u16)
     }
 }

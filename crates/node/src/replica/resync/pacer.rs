@@ -231,6 +231,21 @@ mod tests {
     }
 
     #[test]
+    fn a_stall_in_the_pause_does_not_make_resyncs_look_harmless() {
+        let (mut pacer, mut now) = (Pacer::default(), at(0));
+        pacer.set_schedule(now, schedule(25, 0));
+        while now < at(4800) {
+            let is_stalled = (at(4200)..at(4400)).contains(&now) || now >= at(4600);
+            let micros = if pacer.cycles(now).is_copying(now) { 2000 } else { 200 };
+            pacer.on_guest_request(now);
+            now = now + Span::micros(if is_stalled { 50_000 } else { micros });
+            pacer.on_guest_completion(now);
+        }
+        let cost = pacer.cost(now).unwrap();
+        assert!(cost >= 80, "the cost has fallen from 90 to {cost}");
+    }
+
+    #[test]
     fn without_a_pause_all_waiting_is_blamed_on_resyncs() {
         let mut pacer = Pacer::default();
         pacer.set_schedule(at(0), schedule(100, 0));
