@@ -38,7 +38,7 @@ struct Peer {
     processed: Vec<Frames>,
 }
 
-/// What the shard must pass to its state machine after a [`Message`].
+/// The input for the state machine that results from a [`Message`].
 pub(super) enum Input {
     Event(Event),
     /// The caller must pass `frames` to [`Siblings::processed`] afterwards. `returned` is this shard's earlier output.
