@@ -12,6 +12,7 @@
 use crate::state::MetaState;
 use crate::state::changelog::Change;
 use crate::state::rows::Key;
+use proto::compat::FeatureLevel;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::{
     BranchId, BranchViews, ChunkIndex, CommitIndex, DriveId, Generation, Generations, Incarnation,
@@ -149,7 +150,7 @@ impl MetaState {
         if drives.is_empty() {
             return;
         }
-        let any = self.has_views(branch);
+        let any = self.has_views(branch) || self.may_have_copied_deleted_views(branch);
         for drive in drives {
             if !self.index.uses.get(drive).is_some_and(|u| u.contains_key(&branch)) {
                 if self.pending_lists.remove(&(*drive, branch)).is_some() {
@@ -159,6 +160,15 @@ impl MetaState {
                 self.queue_retention_list(*drive, branch);
             }
         }
+    }
+
+    /// Returns whether a new replica may hold the data of a deleted snapshot. A drive ignores a list that arrives before
+    /// its first replica is created, and the session may then copy a view that the list has withdrawn. Only another
+    /// list frees that data.
+    fn may_have_copied_deleted_views(&self, branch: BranchId) -> bool {
+        // Voters of an older version would not record the list as pending.
+        self.level() >= FeatureLevel::SHARDS
+            && self.branches.get(&branch).is_some_and(|row| row.unsealed > Generation::FIRST)
     }
 
     /// Returns whether a sealed generation is retained. Only then does it matter which replicas are complete.

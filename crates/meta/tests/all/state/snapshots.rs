@@ -8,9 +8,10 @@ use meta::command::SnapshotItem;
 use meta::refusal::ObjectKind;
 use meta::{AdminRefusal, AdminResponse, MetaState, Op, Seal, SnapshotState};
 use proto::MemberState::{InSync, Stale};
+use proto::compat::{Build, FeatureLevel};
 use proto::control::{ChangeCause, MetaRefusal, MetaResponse, SessionKind};
 use proto::{
-    BranchId, ChunkIndex, CommitIndex, DriveId, Epoch, Generations, LogIndex, RetentionList, VolumeId,
+    BranchId, ChunkIndex, CommitIndex, DriveId, Epoch, Generations, LogIndex, NodeId, RetentionList, VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -363,6 +364,26 @@ fn retention_lists_name_stale_replicas_and_follow_membership_changes() {
     assert!(world.prune(b, 1, 3));
     assert!(world.config(b, 1).member(drive_of(3)).is_none());
     assert_eq!(world.state.retention_list(b, drive_of(3)).unwrap().incomplete, held);
+}
+
+#[test]
+fn a_replica_that_is_copied_while_the_last_snapshot_is_deleted_gets_another_list() {
+    let (mut world, volume, b) = World::with_volume(4, 40 * MIB);
+    for node in 1..=4 {
+        world.admin(Op::NodeBuild { node: NodeId(node), build: Build::reported("test", 1, 3) }).unwrap();
+    }
+    for level in [FeatureLevel::PROVISIONING, FeatureLevel::SHARDS] {
+        assert!(world.internal(Op::LevelRaise { to: level }));
+    }
+    let attachment = world.guest(b, 1);
+    world.snapshot(volume, "a").unwrap();
+    confirm(&mut world, b, attachment.epoch, 1);
+    assert!(world.place(b, 1, 4, None));
+    world.admin(delete(b, 1, "a")).unwrap();
+    // The new drive may acknowledge this list before it has a replica to which the list could apply.
+    world.ack_lists();
+    world.set_member(b, 1, 4, InSync);
+    assert_eq!(world.pending_lists(), [(drive_of(4), b)]);
 }
 
 #[test]
