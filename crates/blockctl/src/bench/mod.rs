@@ -197,7 +197,7 @@ impl Scratch {
         Ok(results)
     }
 
-    /// Deletes the volume. After a signal, the I/O thread closes it too, unless a request hangs.
+    /// Deletes the volume once the I/O thread has closed it, or by force if a request hangs.
     fn delete(&self) -> Result<()> {
         self.runtime.block_on(async {
             let detached =

@@ -105,7 +105,7 @@ pub enum BenchError {
     Unaligned(u32),
 }
 
-/// Runs one benchmark.
+/// Runs one benchmark. It ends early if the command has deferred a signal.
 ///
 /// # Errors
 ///

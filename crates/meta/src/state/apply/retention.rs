@@ -171,7 +171,7 @@ impl MetaState {
             && self.branches.get(&branch).is_some_and(|row| row.unsealed > Generation::FIRST)
     }
 
-    /// Returns whether a sealed generation is retained. Only then does it matter which replicas are complete.
+    /// Returns whether a sealed generation is retained, so that it matters which replicas are complete.
     fn has_views(&self, branch: BranchId) -> bool {
         let Some(row) = self.branches.get(&branch) else { return false };
         let sealed = (branch, Generation(0))..(branch, row.unsealed);
