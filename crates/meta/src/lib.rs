@@ -32,7 +32,6 @@
 #![warn(missing_docs)]
 
 mod api;
-pub mod bugs;
 mod leader;
 pub mod state;
 
@@ -45,7 +44,6 @@ pub use state::{keys, pools, records};
 
 pub use admin::{AdminRequest, AdminResponse};
 pub use answer::{Outcome, Response};
-pub use bugs::Bugs;
 pub use command::{Command, DecodeError, Op};
 pub use model::{
     Branch, Class, ClassChange, Drive, Job, JobKind, JobState, Node, Phase, Seal, Session, Snapshot,

@@ -43,7 +43,6 @@
 #![warn(missing_docs)]
 
 mod attachment;
-mod bugs;
 mod combiner;
 mod deadline;
 pub mod event;
@@ -56,7 +55,6 @@ mod replica;
 mod status;
 mod token;
 
-pub use bugs::Bugs;
 pub use combiner::{Combined, Combiner};
 pub use event::{CacheSettings, Effect, Event, ExportError, ExportInfo, LinkId, NodeParams, ResumePoint};
 pub use node::Node;

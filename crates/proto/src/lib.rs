@@ -14,12 +14,14 @@
 //! - [`shard`] assigns branches to the threads of a node.
 //! - [`keys`] defines the keys of encrypted volumes.
 //! - [`compat`] lets the formats of both planes grow from release to release.
+//! - [`bugs`] declares the seeded bugs, with which the tests prove that they detect a broken rule.
 //! - [`payload`], [`time`], [`collections`], [`text`] and [`exit`] are utilities.
 //!
 //! `docs/internals/protocol.md` specifies the encodings, and `docs/reference/glossary.md` defines the terms.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+pub mod bugs;
 pub mod collections;
 pub mod compat;
 pub mod control;

@@ -1,9 +1,10 @@
 //! The command line and its modes: a batch of seeds, a single seed, fingerprints, and the seeded bugs.
 
 use clap::{Parser, ValueEnum};
-use sim::bugs::{self, Bug};
+use proto::bugs::{Bug, Bugs};
+use sim::bugs;
 use sim::counts::{Fault, Guest};
-use sim::{Bugs, Counts, Focus, Options, Outcome};
+use sim::{Counts, Focus, Options, Outcome};
 use std::num::NonZero;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -51,7 +52,7 @@ pub struct Cli {
     bugs_mode: Option<BugsMode>,
     /// Enable one seeded bug (see --bugs list)
     #[arg(long, value_name = "NAME", value_parser = parse_bug)]
-    bug: Option<&'static Bug>,
+    bug: Option<Bug>,
     /// Number of nodes, from 3 to 7 [default: chosen by the seed]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(3..=7))]
     nodes: Option<u8>,
@@ -99,8 +100,8 @@ impl Cli {
             (Some(BugsMode::Recorded), _) => self.recorded_bugs(),
             (Some(BugsMode::Record), _) => self.record_bugs(),
             (Some(BugsMode::List), _) => {
-                for b in bugs::ALL {
-                    println!("{:26} {}", b.name, b.description);
+                for b in bugs::all() {
+                    println!("{:26} {}", b.name(), b.description());
                 }
                 true
             }
@@ -130,11 +131,11 @@ impl Cli {
         }
     }
     fn bugs(&self) -> Bugs {
-        self.bug.map(Bug::bugs).unwrap_or_default()
+        self.bug.map(bugs::switches).unwrap_or_default()
     }
-    fn replay_command(&self, seed: u64, bug: Option<&Bug>) -> String {
+    fn replay_command(&self, seed: u64, bug: Option<Bug>) -> String {
         let command = std::env::var("SIM_COMMAND").unwrap_or_else(|_| "sim".into());
-        let bug = bug.map(|b| format!(" --bug {}", b.name)).unwrap_or_default();
+        let bug = bug.map(|b| format!(" --bug {}", b.name())).unwrap_or_default();
         let nodes = self.nodes.map(|n| format!(" --nodes {n}")).unwrap_or_default();
         let focus = match self.focus() {
             Focus::Any => "",
@@ -161,7 +162,7 @@ impl Cli {
     }
 
     /// Prints a seed's failure, if any, and returns whether the seed passed.
-    fn report(&self, outcome: &Outcome, bug: Option<&Bug>) -> bool {
+    fn report(&self, outcome: &Outcome, bug: Option<Bug>) -> bool {
         let Some(f) = &outcome.failure else { return true };
         println!("seed {} FAILED after {} steps: {}: {}", outcome.seed, outcome.steps, f.property, f.detail);
         println!("  replay: {}", self.replay_command(outcome.seed, bug));
@@ -262,10 +263,10 @@ impl Cli {
 
     fn all_bugs(&self) -> bool {
         let mut survivors = vec![];
-        for bug in bugs::ALL {
+        for bug in bugs::all() {
             let start = Instant::now();
             let mut found: Option<Outcome> = None;
-            self.each_seed(self.from, self.seeds, bug.bugs(), |outcome| {
+            self.each_seed(self.from, self.seeds, bugs::switches(bug), |outcome| {
                 if outcome.failure.is_some() {
                     found = Some(outcome);
                 }
@@ -277,7 +278,7 @@ impl Cli {
                     let f = outcome.failure.as_ref().map_or("", |f| f.property);
                     println!(
                         "{:26} seed {:<6} {f:10} {secs:6.1} s  {}",
-                        bug.name,
+                        bug.name(),
                         outcome.seed,
                         self.replay_command(outcome.seed, Some(bug))
                     );
@@ -285,13 +286,15 @@ impl Cli {
                 None => {
                     println!(
                         "{:26} SURVIVED {} seeds ({secs:.1} s): {}",
-                        bug.name, self.seeds, bug.description
+                        bug.name(),
+                        self.seeds,
+                        bug.description()
                     );
-                    survivors.push(bug.name);
+                    survivors.push(bug.name());
                 }
             }
         }
-        println!("{} of {} seeded bugs found", bugs::ALL.len() - survivors.len(), bugs::ALL.len());
+        println!("{} of {} seeded bugs found", bugs::all().count() - survivors.len(), bugs::all().count());
         survivors.is_empty()
     }
 
@@ -302,30 +305,30 @@ impl Cli {
     /// that effect. A malformed line or a bug without a seed is an error.
     fn recorded_bugs(&self) -> bool {
         let mut passed = true;
-        for line in RECORDED.lines().filter(|l| recorded(l).is_none_or(|r| bugs::named(r.0).is_none())) {
+        for line in RECORDED.lines().filter(|l| recorded(l).is_none_or(|r| Bug::named(r.0).is_none())) {
             println!("{line}: malformed line in seeds.txt; expected a known bug, a seed and a property");
             passed = false;
         }
-        for bug in bugs::ALL {
+        for bug in bugs::all() {
             let seeds: Vec<_> =
-                RECORDED.lines().filter_map(recorded).filter(|(name, ..)| *name == bug.name).collect();
+                RECORDED.lines().filter_map(recorded).filter(|(name, ..)| *name == bug.name()).collect();
             if seeds.is_empty() {
-                println!("{:26} FAILED: has no recorded seed", bug.name);
+                println!("{:26} FAILED: has no recorded seed", bug.name());
                 passed = false;
                 continue;
             }
             match seeds.into_iter().find(|r| self.triggers(bug, r)) {
-                Some((_, seed, property)) => println!("{:26} found by seed {seed}: {property}", bug.name),
+                Some((_, seed, property)) => println!("{:26} found by seed {seed}: {property}", bug.name()),
                 None => println!(
                     "{:26} warning: no longer triggered; update seeds.txt with --bugs record",
-                    bug.name
+                    bug.name()
                 ),
             }
         }
         passed
     }
-    fn triggers(&self, bug: &Bug, (_, seed, property): &(&str, u64, &str)) -> bool {
-        let failure = sim::run(*seed, self.options(bug.bugs())).failure;
+    fn triggers(&self, bug: Bug, (_, seed, property): &(&str, u64, &str)) -> bool {
+        let failure = sim::run(*seed, self.options(bugs::switches(bug))).failure;
         failure.is_some_and(|f| f.property == *property)
     }
 
@@ -333,12 +336,12 @@ impl Cli {
     fn record_bugs(&self) -> bool {
         let mut passed = true;
         for old in RECORDED.lines().filter_map(recorded) {
-            let Some(bug) = bugs::named(old.0).filter(|b| !self.triggers(b, &old)) else {
+            let Some(bug) = Bug::named(old.0).filter(|b| !self.triggers(*b, &old)) else {
                 println!("{} {} {}", old.0, old.1, old.2);
                 continue;
             };
             let mut found = None;
-            self.each_seed(self.from, self.seeds, bug.bugs(), |outcome| {
+            self.each_seed(self.from, self.seeds, bugs::switches(bug), |outcome| {
                 if outcome.failure.as_ref().is_some_and(|f| f.property == old.2) {
                     found = Some(outcome.seed);
                 }
@@ -374,6 +377,6 @@ fn parse_watch(text: &str) -> Result<(usize, u32, u32), String> {
         _ => Err("expected three numbers, of which the volume is at least 1".into()),
     }
 }
-fn parse_bug(name: &str) -> Result<&'static Bug, &'static str> {
-    bugs::named(name).ok_or("unknown bug; see --bugs list")
+fn parse_bug(name: &str) -> Result<Bug, &'static str> {
+    Bug::named(name).ok_or("unknown bug; see --bugs list")
 }

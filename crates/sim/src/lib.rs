@@ -31,7 +31,6 @@ mod scenario;
 mod workload;
 mod world;
 
-pub use bugs::Bugs;
 pub use counts::Counts;
 pub use run::{Options, Outcome, run};
 pub use scenario::Focus;

@@ -1,9 +1,9 @@
 //! Runs one seed from start to finish and collects its outcome.
 
-use crate::bugs::Bugs;
 use crate::counts::Counts;
 use crate::scenario::{Focus, Scenario};
 use crate::world::{Failure, World};
+use proto::bugs::{Bug, Bugs, Switches};
 use proto::collections::stable_hash;
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -78,8 +78,8 @@ pub fn run(seed: u64, options: Options) -> Outcome {
         scenario.add_pools(options.focus);
     }
     // The same holds for encryption, except for the one bug that needs it.
-    if options.bugs == Bugs::default() || options.bugs.volume.own_key_for_parent {
-        scenario.add_encryption(options.bugs.volume.own_key_for_parent);
+    if options.bugs == Bugs::default() || options.bugs.contains(Bug::OwnKeyForParent) {
+        scenario.add_encryption(options.bugs.contains(Bug::OwnKeyForParent));
     }
     if options.bugs == Bugs::default() {
         scenario.add_cache();
@@ -90,7 +90,8 @@ pub fn run(seed: u64, options: Options) -> Outcome {
     if options.steps {
         println!("{scenario:#?}");
     }
-    let mut world = catch_unwind(|| World::new(scenario, options.bugs, options.steps));
+    let _switches = Switches::enable(options.bugs);
+    let mut world = catch_unwind(|| World::new(scenario, options.steps));
     if let Ok(w) = &mut world {
         w.watch = options.watch;
     }

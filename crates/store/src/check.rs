@@ -8,6 +8,7 @@ use crate::state::Disk;
 use crate::store::Store;
 use crate::write::op::Completion;
 use proto::Map;
+use proto::bugs::Bug;
 use proto::message::View;
 
 impl Store {
@@ -144,7 +145,7 @@ fn check_retention(Disk { records, .. }: &Disk) {
 
 /// Asserts that no queued garbage collection entry frees an extent that a view references.
 fn check_queued_drops(cx: &Context) {
-    if cx.bugs().free_retained || cx.bugs().late_list_frees {
+    if Bug::FreeRetained.is_enabled() || Bug::LateListFrees.is_enabled() {
         return;
     }
     let disk = cx.disk();

@@ -4,7 +4,6 @@
 //! to read the drive's state, submit I/O, queue journal entries and send responses. The methods that build
 //! journal entries are in [`crate::write::entries`].
 
-use crate::bugs::Bugs;
 use crate::checkpoint::loader::PendingLoad;
 use crate::event::{Effect, Failure, IoId, IoOp, IoResult, Notice, Source};
 use crate::format::page::Zone;
@@ -88,7 +87,6 @@ pub(crate) struct Context {
     pub intake: Intake,
     pub flusher: Flusher,
     pub durability: Durability,
-    bugs: Bugs,
     effects: VecDeque<Effect>,
     next_io: u64,
     /// The I/Os in flight, each with its byte offset. A flush has no offset.
@@ -108,24 +106,12 @@ impl Context {
             intake: Intake::default(),
             flusher: Flusher::default(),
             durability: Durability::default(),
-            bugs: Bugs::NONE,
             effects: VecDeque::new(),
             next_io: 1,
             in_flight: Map::default(),
             stamp: 0,
             sources: Set::default(),
         }
-    }
-
-    #[cfg(feature = "bugs")]
-    pub fn set_bugs(&mut self, bugs: Bugs) {
-        self.bugs = bugs;
-    }
-
-    /// Returns the enabled seeded bugs. Without the `bugs` feature this is a constant, so the compiler
-    /// removes their code.
-    pub fn bugs(&self) -> Bugs {
-        if cfg!(feature = "bugs") { self.bugs } else { Bugs::NONE }
     }
 
     /// Returns the drive's state. Panics if the mount has not read it yet.

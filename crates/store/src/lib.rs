@@ -37,7 +37,6 @@
 #![warn(missing_docs)]
 
 mod background;
-pub mod bugs;
 mod check;
 mod checkpoint;
 mod context;
@@ -55,7 +54,6 @@ mod store;
 pub mod view;
 mod write;
 
-pub use bugs::Bugs;
 pub use event::{Effect, Event, IoId, IoOp, IoResult, Source};
 pub use format::{FormatParams, FormatStep, format, inspect, layout};
 pub use space::usage::UsageCounter;

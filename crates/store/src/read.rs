@@ -6,7 +6,6 @@
 
 use crate::background::bad_blocks::BadBlockReporter;
 use crate::background::merge::Merge;
-use crate::bugs::Bugs;
 use crate::context::{Context, Job, ReplyTo};
 use crate::event::{Failure, IoOp, IoResult};
 use crate::format::page::Presence;
@@ -141,13 +140,12 @@ impl Disk {
         scope: &Scope,
         view: View,
         resync: bool,
-        bugs: Bugs,
     ) -> Result<ReplicaIndex, Refusal> {
         let View::At(generation) = view else { return self.check_session(scope, resync) };
         let (replica, readable);
         if scope.epoch == READER_EPOCH {
             replica = self.check_replica(scope)?;
-            readable = !resync && self.serves(replica, generation, bugs.serve_incomplete);
+            readable = !resync && self.serves(replica, generation);
             if readable && self.records.branch_of(replica).uncompared && !scope.accept_uncompared {
                 return Err(Refusal::Uncompared);
             }
@@ -314,7 +312,7 @@ impl ReadJob {
         };
         let disk = cx.disk();
         let replica =
-            disk.check_reader(scope, view, matches!(purpose, Purpose::Read { resync: true, .. }), cx.bugs())?;
+            disk.check_reader(scope, view, matches!(purpose, Purpose::Read { resync: true, .. }))?;
         disk.check_range(replica, range)?;
         if matches!(purpose, Purpose::Read { .. }) && range.count as usize * BLOCK > FRAME_PAYLOAD_MAX {
             return Err(Refusal::Invalid);

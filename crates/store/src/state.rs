@@ -6,7 +6,6 @@
 //! that feature's module.
 
 use crate::background::bad_blocks::BadBlocks;
-use crate::bugs::Bugs;
 use crate::checkpoint::pages::Pages;
 use crate::checkpoint::superblock::SuperblockState;
 use crate::format::entry::ExtentKey;
@@ -18,6 +17,7 @@ use crate::journal::index::Index;
 use crate::journal::overlay::{Block, Content, Overlay};
 use crate::replica::records::Records;
 use crate::space::table::Table;
+use proto::bugs::Bug;
 use proto::message::Scope;
 use proto::{BlockRange, DriveId, Generation, Refusal, Version};
 
@@ -45,9 +45,9 @@ impl Disk {
     }
 
     /// Accepts a request only from the branch's current session.
-    pub fn check_epoch(&self, scope: &Scope, bugs: Bugs) -> Result<(), Refusal> {
+    pub fn check_epoch(&self, scope: &Scope) -> Result<(), Refusal> {
         let stored = self.records.branch(scope.branch).ok_or(Refusal::UnknownReplica)?.record.epoch;
-        if scope.epoch < stored && !bugs.skip_epoch_check {
+        if scope.epoch < stored && !Bug::SkipEpochCheck.fires() {
             return Err(Refusal::OldEpoch);
         }
         if scope.epoch > stored { Err(Refusal::NotFenced) } else { Ok(()) }

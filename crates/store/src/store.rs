@@ -105,12 +105,6 @@ impl Store {
         }
     }
 
-    /// Enables seeded bugs.
-    #[cfg(feature = "bugs")]
-    pub fn set_bugs(&mut self, bugs: crate::Bugs) {
-        self.cx.set_bugs(bugs);
-    }
-
     /// Processes one event.
     ///
     /// # Panics
@@ -325,9 +319,8 @@ impl Store {
         if self.cx.phase != Phase::Running {
             return;
         }
-        let early = self.cx.bugs().index_early;
         let disk = self.cx.disk_mut();
-        let flushed = if early { u64::MAX } else { disk.journal.flushed() };
+        let flushed = disk.journal.flushed();
         if let Some((number, bytes)) = disk.index.start_write(flushed, disk.superblock.current().tail_chunk) {
             let offset = disk.layout.chunk(number);
             self.cx.submit(Job::IndexChunk(number), IoOp::Write { offset, pieces: vec![bytes], fua: false });

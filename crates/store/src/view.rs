@@ -369,8 +369,7 @@ impl Store {
     }
     /// Returns true if a reader without a session may read this generation of the replica.
     pub fn serves_snapshot(&self, branch: BranchId, chunk: ChunkIndex, generation: Generation) -> bool {
-        self.locate(branch, chunk)
-            .is_some_and(|(disk, replica)| disk.serves(replica, generation, self.cx.bugs().serve_incomplete))
+        self.locate(branch, chunk).is_some_and(|(disk, replica)| disk.serves(replica, generation))
     }
     /// Returns the logical extent and generation of each physical extent of a replica. Extents freed by an
     /// applied entry are excluded.
@@ -391,9 +390,7 @@ impl Store {
     /// Returns the physical extents and zero markers that no view references and that garbage collection has
     /// not freed yet.
     pub fn unreferenced_extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
-        self.list_entries(branch, chunk, |disk, replica, extent| {
-            disk.unreferenced(replica, extent, self.cx.bugs())
-        })
+        self.list_entries(branch, chunk, |disk, replica, extent| disk.unreferenced(replica, extent))
     }
     /// Returns the number of the resync attempt that targets the replica.
     pub fn attempt(&self, branch: BranchId, chunk: ChunkIndex) -> Option<u64> {

@@ -5,7 +5,6 @@
 //!
 //! The context also owns the watermarks, because every frame carries them. They never decrease.
 
-use crate::bugs::Seeded;
 use crate::event::{Effect, Leases, Notice};
 use crate::index::{DriveIx, Slot, SlotSet, Table};
 use crate::keyring::Keyring;
@@ -71,7 +70,6 @@ pub(crate) struct Context {
     pub geometry: Geometry,
     pub keys: Keyring,
     pub phase: Phase,
-    pub bugs: Seeded,
     /// Set when something other than ordinary guest I/O has changed. The session then advances all its parts
     /// before it returns from the current event.
     pub dirty: bool,
@@ -99,7 +97,6 @@ impl Context {
             geometry: attached.geometry,
             keys: Keyring::new(attached.keys.as_ref()),
             phase: if attached.placement.is_some() { Phase::Creating } else { Phase::Fencing },
-            bugs: Seeded::default(),
             dirty: true,
             flush_dirty: false,
             peers,

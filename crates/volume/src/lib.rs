@@ -21,7 +21,7 @@
 //! > the session requires.
 //!
 //! So every replica that a later session may read has every acknowledged write.
-//! `docs/internals/consistency.md` lists the rules that follow from this, and [`Bugs`] can disable many of
+//! `docs/internals/consistency.md` lists the rules that follow from this, and [`proto::bugs`] can disable many of
 //! them to show that the simulator notices.
 //!
 //! # Where to start reading
@@ -43,7 +43,6 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
-mod bugs;
 mod clone;
 mod context;
 pub mod event;
@@ -58,7 +57,6 @@ pub mod request;
 mod rpc;
 mod session;
 
-pub use bugs::Bugs;
 pub use clone::snapshot_reader::{ReaderEffect, ReaderEvent, SnapshotReader};
 pub use event::{CloseReason, Effect, Event, Leases, Notice, WaitReason};
 pub use keyring::Keyring;

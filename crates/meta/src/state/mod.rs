@@ -40,7 +40,6 @@ mod versions;
 
 use crate::api::answer::Outcome;
 use crate::api::command::Command;
-use crate::bugs::Bugs;
 use crate::state::apply::garbage::{GarbageKey, GarbagePage};
 use crate::state::changelog::ChangeLog;
 use crate::state::chunks::Chunks;
@@ -107,7 +106,6 @@ pub struct MetaState {
     /// The rows changed by the command being applied.
     dirty: BTreeSet<Key>,
     pub(crate) changelog: ChangeLog,
-    pub(crate) bugs: Bugs,
 }
 
 /// Compares the rows and the index. The change log is not part of the replicated state.
@@ -151,11 +149,6 @@ impl MetaState {
     /// Returns the empty state, before any log entry.
     pub fn new() -> MetaState {
         MetaState::default()
-    }
-
-    /// Enables seeded bugs. Only the simulator calls this.
-    pub fn set_bugs(&mut self, bugs: Bugs) {
-        self.bugs = bugs.effective();
     }
 
     /// Applies one committed command. A command whose request ID is cached only returns the cached response.

@@ -21,8 +21,8 @@ use super::remote::{Departure, Remote};
 use super::requests::{PendingRequest, Requester};
 use super::session::LocalSession;
 use super::{Attachment, AttachmentId, Attachments, Context, Phase};
-use crate::bugs::SeededBugs;
 use crate::event::{ExportInfo, ResumePoint};
+use proto::bugs::Bug;
 use proto::control::{RemoteSession, SessionKind, VolumeRef};
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame};
 use proto::{Epoch, NodeId, Refusal, Ticket};
@@ -32,12 +32,12 @@ use volume::GuestOp;
 impl LocalSession {
     /// Returns whether a remote attachment on `node` with the given epoch belongs to this session. It does if it was
     /// opened during this session, or if it handed the session over.
-    fn is_paired_with(&self, node: NodeId, epoch: Epoch, bugs: SeededBugs) -> bool {
+    fn is_paired_with(&self, node: NodeId, epoch: Epoch) -> bool {
         self.epoch == epoch
             || self
                 .migration_peer
                 .is_some_and(|(peer, handover_epoch)| peer == node && epoch >= handover_epoch)
-            || bugs.has(|bugs| bugs.share_with_outdated_peer)
+            || Bug::ShareWithOutdatedPeer.fires()
     }
 }
 
@@ -154,7 +154,7 @@ impl Attachments {
             .filter(|attachment| attachment.kind == SessionKind::Guest)
             .ok_or(Refusal::ShuttingDown)?;
         let local = attachment.session().filter(|local| local.is_serving()).ok_or(Refusal::ShuttingDown)?;
-        if !local.is_paired_with(node, frame.scope.epoch, self.bugs) {
+        if !local.is_paired_with(node, frame.scope.epoch) {
             return Err(Refusal::OldEpoch);
         }
         if offset.checked_add(u64::from(len)).is_none_or(|end| end > local.geometry.size) {
@@ -189,7 +189,7 @@ impl Attachments {
             return Ok(());
         };
         let local = attachment.session().filter(|local| local.recovered).ok_or(Refusal::ShuttingDown)?;
-        if !local.is_paired_with(node, frame.scope.epoch, self.bugs) {
+        if !local.is_paired_with(node, frame.scope.epoch) {
             return Err(Refusal::OldEpoch);
         }
         let claim = Claim { node, source, token: frame.token };

@@ -45,7 +45,6 @@ pub(crate) use context::Context;
 pub(crate) use instances::Instance;
 pub(crate) use verify::Verifications;
 
-use crate::bugs::SeededBugs;
 use crate::deadline::EarliestDeadline;
 use crate::event::ExportError;
 use crate::outbox::Outbox;
@@ -187,17 +186,9 @@ pub(crate) struct Attachments {
     last_id: u32,
     /// Set once the node is shutting down. No new session is started after that.
     stopping: bool,
-    bugs: SeededBugs,
-    #[cfg(feature = "bugs")]
-    session_bugs: volume::Bugs,
 }
 
 impl Attachments {
-    #[cfg(feature = "bugs")]
-    pub fn set_bugs(&mut self, bugs: SeededBugs, session_bugs: volume::Bugs) {
-        (self.bugs, self.session_bugs) = (bugs, session_bugs);
-    }
-
     pub fn is_empty(&self) -> bool {
         self.all.is_empty()
     }

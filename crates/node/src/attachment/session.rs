@@ -286,8 +286,6 @@ impl Attachments {
             migration_peer: migration_peer.or(displaced.migration_peer),
             session: Session::new(attached, cx.params.cluster, cx.params.node, cx.now),
         };
-        #[cfg(feature = "bugs")]
-        local.session.set_bugs(self.session_bugs);
         local.reconnect_locally(cx);
         let connections = cx.links.outgoing_handshakes().into_iter().map(connected_event);
         for event in connections.chain(self.early_updates.for_branch(branch)) {

@@ -67,7 +67,7 @@ impl Node {
         Node {
             outbox: Outbox::default(),
             metad: MetadClient::new(params.seed),
-            links: Links::new(identity, crate::bugs::SeededBugs::default()),
+            links: Links::new(identity),
             fair_share: FairShare::default(),
             endpoints: Endpoints::new(),
             leases: Leases::new(params.node, now),
@@ -89,17 +89,6 @@ impl Node {
     /// default, this node neither restricts its own sessions nor asks other nodes to.
     pub fn set_fair_share_window(&mut self, bytes: usize) {
         self.fair_share.set_window(bytes);
-    }
-
-    /// Enables seeded bugs in the node, and in the stores and sessions that it creates from now on.
-    #[cfg(feature = "bugs")]
-    pub fn set_bugs(&mut self, bugs: crate::Bugs, store: store::Bugs, volume: volume::Bugs) {
-        let bugs = crate::bugs::SeededBugs::new(bugs);
-        self.links.set_bugs(bugs);
-        self.leases.set_bugs(bugs);
-        self.resyncs.set_bugs(bugs);
-        self.drives.set_bugs(bugs, store);
-        self.attachments.set_bugs(bugs, volume);
     }
 
     /// Processes one event. The caller must then drain [`poll`](Node::poll).

@@ -17,9 +17,9 @@
 use super::bundle::Bundle;
 use super::link::{Link, Phase, Role};
 use super::window;
-use crate::bugs::SeededBugs;
 use crate::deadline::EarliestDeadline;
 use crate::event::{Effect, LinkId};
+use proto::bugs::Bug;
 use proto::compat::{FeatureLevel, SUPPORTED};
 use proto::control::NodeSummary;
 use proto::deframer::Message;
@@ -118,7 +118,6 @@ pub(crate) struct Links {
     me: Identity,
     /// The cluster's feature level. Until metad reports it, only the oldest formats are safe.
     level: FeatureLevel,
-    bugs: SeededBugs,
     peers: BTreeMap<NodeId, Peer>,
     links: Map<LinkId, Link>,
     next_link: u64,
@@ -137,12 +136,11 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    pub fn new(me: Identity, bugs: SeededBugs) -> Links {
+    pub fn new(me: Identity) -> Links {
         let siblings = || (me.node, Peer { listed: true, ..Peer::new(Bundle::new(Some(me.shard))) });
         Links {
             me,
             level: SUPPORTED.min,
-            bugs,
             peers: (me.shard.count > 1).then(siblings).into_iter().collect(),
             links: Map::default(),
             next_link: 1,
@@ -154,10 +152,6 @@ impl Links {
             holding: Vec::new(),
             earliest: EarliestDeadline::default(),
         }
-    }
-    #[cfg(feature = "bugs")]
-    pub fn set_bugs(&mut self, bugs: SeededBugs) {
-        self.bugs = bugs;
     }
     /// Allocates a connection number. Numbers increase across all connections of the process, including those
     /// of a session to its own node.
@@ -498,7 +492,6 @@ impl Links {
     /// Records a valid `Hello` on an incoming link, which then waits for `admit`. Fails if a newer process of the peer
     /// has sent a `Hello`, or the same shard one with the same or a newer connection number.
     fn on_hello(&mut self, now: Time, id: LinkId, agreed: Negotiated) -> Result<(), Refusal> {
-        let keeps_old = self.bugs.has(|b| b.old_connection);
         let peer = self.peer(agreed.peer);
         if agreed.process > peer.process {
             (peer.process, peer.newest) = (agreed.process, BTreeMap::new());
@@ -508,7 +501,7 @@ impl Links {
         let newest = peer.newest.entry(agreed.shard.index).or_default();
         if agreed.process == peer.process && agreed.connection > *newest {
             *newest = agreed.connection;
-        } else if !keeps_old {
+        } else if !Bug::OldConnection.fires() {
             return Err(Refusal::OldConnection);
         }
         if let Some(link) = self.links.get_mut(&id) {
@@ -526,7 +519,7 @@ impl Links {
         let newest = self.peers.get(&agreed.peer).is_none_or(|peer| {
             peer.process == agreed.process && peer.newest.get(&agreed.shard.index) == Some(&agreed.connection)
         });
-        newest || self.bugs.has(|b| b.old_connection)
+        newest || Bug::OldConnection.fires()
     }
     /// Answers the `Hello` of a pending link and makes it the incoming link of the peer's shard. The caller must
     /// first close the links returned by `superseded_by`.
@@ -554,11 +547,12 @@ impl Links {
     /// Returns the incoming links that admitting `id` would replace: that of the same shard, and all those of an older
     /// process, which may have divided the branches among its shards differently.
     pub fn superseded_by(&self, id: LinkId) -> Vec<LinkId> {
-        let new = self.links.get(&id).and_then(Link::negotiated);
-        let Some(new) = new.filter(|_| !self.bugs.has(|b| b.old_connection)) else { return Vec::new() };
+        let Some(new) = self.links.get(&id).and_then(Link::negotiated) else { return Vec::new() };
         let is_replaced = |old: &Negotiated| old.process < new.process || old.shard.index == new.shard.index;
         let accepted = self.peers.get(&new.peer).into_iter().flat_map(|peer| peer.accepted.values().copied());
-        accepted.filter(|old| *old != id && self.links[old].negotiated().is_some_and(is_replaced)).collect()
+        let replaced =
+            accepted.filter(|old| *old != id && self.links[old].negotiated().is_some_and(is_replaced));
+        replaced.filter(|_| !Bug::OldConnection.fires()).collect()
     }
     /// Marks an outgoing link as up after a valid response to its `Hello`. Fails if the response does not fit the
     /// other links of the bundle.

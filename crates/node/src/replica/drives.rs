@@ -7,12 +7,12 @@
 //! Invariant: at most one mounted drive has a given `DriveId`.
 
 use super::drive::Drive;
-use crate::bugs::SeededBugs;
 use crate::event::{DriveParams, Effect, NodeParams};
 use crate::metad::MetadClient;
 use crate::outbox::Outbox;
 use crate::peer::Leases;
 use crate::status::DriveView;
+use proto::bugs::Bug;
 use proto::control::{DriveStatus, StoredReplica};
 use proto::limits::{FULL_PERCENT_DEFAULT, SCRUB_DEFAULT};
 use proto::message::{DriveHello, RequestFrame};
@@ -41,9 +41,6 @@ pub(crate) struct Drives {
     scrub_period: Span,
     /// The drives whose store received input in this event loop iteration.
     active: Vec<DriveIndex>,
-    bugs: SeededBugs,
-    #[cfg(feature = "bugs")]
-    store_bugs: store::Bugs,
 }
 
 impl std::ops::Index<DriveIndex> for Drives {
@@ -70,15 +67,7 @@ impl Drives {
             full_percent: FULL_PERCENT_DEFAULT,
             scrub_period: SCRUB_DEFAULT,
             active: Vec::new(),
-            bugs: SeededBugs::default(),
-            #[cfg(feature = "bugs")]
-            store_bugs: store::Bugs::default(),
         }
-    }
-
-    #[cfg(feature = "bugs")]
-    pub fn set_bugs(&mut self, bugs: SeededBugs, store_bugs: store::Bugs) {
-        (self.bugs, self.store_bugs) = (bugs, store_bugs);
     }
 
     // Lookup.
@@ -132,12 +121,6 @@ impl Drives {
             volatile_cache: params.volatile_cache,
             now,
         });
-        #[cfg(feature = "bugs")]
-        let store = {
-            let mut store = store;
-            store.set_bugs(self.store_bugs);
-            store
-        };
         // A retry after a failed mount reuses the slot, which nothing else refers to, so retries do not pile up.
         let retried = self.all.iter().position(|drive| drive.failed_to_mount(&params.path));
         let index = DriveIndex(retried.unwrap_or(self.all.len()));
@@ -164,7 +147,7 @@ impl Drives {
         let mut boot_id = node.boot_id;
         let (high, low) = boot_id.split_at_mut(8);
         high.iter_mut().zip(params.disk_sequence.to_le_bytes()).for_each(|(byte, mask)| *byte ^= mask);
-        let failed_earlier = params.previously_failed && !self.bugs.has(|bugs| bugs.trust_failed_drive);
+        let failed_earlier = params.previously_failed && !Bug::TrustFailedDrive.fires();
         if failed_earlier || self.all.iter().any(|drive| drive.failed_while_mounted(&params.path)) {
             low.iter_mut().zip(params.mount_id.0.to_le_bytes()).for_each(|(byte, mask)| *byte ^= mask);
         }

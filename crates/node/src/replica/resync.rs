@@ -22,9 +22,9 @@
 mod latency;
 mod pacer;
 
-use crate::bugs::SeededBugs;
 use crate::token;
 use pacer::Pacer;
+use proto::bugs::Bug;
 use proto::control::rebuild::RebuildSchedule;
 use proto::limits::{BLOCKS_PER_EXTENT, EXTENT};
 use proto::message::{
@@ -160,16 +160,11 @@ pub(crate) struct Resyncs {
     last_read: Option<AttemptKey>,
     pacer: Pacer,
     out: VecDeque<Output>,
-    bugs: SeededBugs,
     /// The step and remaining extents of aborted attempts. Used only by the seeded bug `keep_attempt`.
     aborted: BTreeMap<(BranchId, ChunkIndex), (usize, VecDeque<u32>)>,
 }
 
 impl Resyncs {
-    #[cfg(feature = "bugs")]
-    pub fn set_bugs(&mut self, bugs: SeededBugs) {
-        self.bugs = bugs;
-    }
     pub fn poll(&mut self) -> Option<Output> {
         self.out.pop_front()
     }
@@ -244,7 +239,9 @@ impl Resyncs {
             return;
         };
         resync.token = token;
-        if let Some((step, queued)) = self.aborted.remove(&(branch, resync.attempt.chunk)) {
+        if let Some((step, queued)) = self.aborted.remove(&(branch, resync.attempt.chunk))
+            && Bug::KeepAttempt.fires()
+        {
             resync.step = step.min(resync.steps.len() - 1);
             resync.stage = Stage::Fetching { queued, in_flight: 0 };
             return;
@@ -287,7 +284,7 @@ impl Resyncs {
             self.attempts.remove(&key)
         {
             self.in_flight -= in_flight;
-            if !queued.is_empty() && self.bugs.has(|b| b.keep_attempt) {
+            if !queued.is_empty() && Bug::KeepAttempt.is_enabled() {
                 self.aborted.insert((key.branch, attempt.chunk), (step, queued));
             }
         }
@@ -396,14 +393,11 @@ impl Resyncs {
         entries: &[ManifestEntry],
         next: Option<u32>,
     ) {
-        let (by_version, keep_absent) =
-            (self.bugs.has(|b| b.equal_versions), self.bugs.has(|b| b.keep_absent));
         self.report_progress(now, key);
-        let state_of = |e: &ManifestEntry| (if by_version { 0 } else { e.hash }, e.version);
         let Some(resync) = self.attempts.get_mut(&key) else { return };
         let Stage::Comparing { source, target, incomplete } = &mut resync.stage else { return };
         let manifest = if purpose == Purpose::TargetPage { &mut *target } else { &mut *source };
-        manifest.extend(entries.iter().map(|e| (e.extent, state_of(e))));
+        manifest.extend(entries.iter().map(|e| (e.extent, (e.hash, e.version))));
         // A cursor that does not advance would cause an endless series of requests.
         let last = entries.last().map(|e| e.extent);
         if let Some(from) = next {
@@ -416,9 +410,14 @@ impl Resyncs {
         if *incomplete > 0 {
             return;
         }
+        let is_equal = |extent, state: &(_, _)| {
+            target
+                .get(extent)
+                .is_some_and(|own| own == state || Bug::EqualVersions.fires_if(|| own.1 == state.1))
+        };
         let mut differing: Vec<u32> =
-            source.iter().filter(|(e, h)| target.get(e) != Some(h)).map(|(e, _)| *e).collect();
-        differing.extend(target.keys().filter(|e| !source.contains_key(e) && !keep_absent));
+            source.iter().filter(|(e, state)| !is_equal(*e, state)).map(|(e, _)| *e).collect();
+        differing.extend(target.keys().filter(|e| !source.contains_key(e) && !Bug::KeepAbsent.fires()));
         differing.sort_unstable();
         resync.stage = Stage::Fetching { queued: differing.into(), in_flight: 0 };
         self.advance(now);

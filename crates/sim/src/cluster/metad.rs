@@ -150,11 +150,9 @@ pub fn wall_ms(now: Time) -> u64 {
 }
 
 impl Metad {
-    pub fn new(scenario: &Scenario, bugs: meta::Bugs, rng: Rng) -> Metad {
-        let mut state = MetaState::new();
-        state.set_bugs(bugs);
+    pub fn new(scenario: &Scenario, rng: Rng) -> Metad {
         Metad {
-            state,
+            state: MetaState::new(),
             backup: None,
             lost: None,
             first_term: 0,

@@ -101,7 +101,7 @@ impl World {
         if count > 1 {
             self.counts.checked(Property::Shards, 1);
         }
-        machine.node = Some(Box::new(Shards::new(&params, count, self.bugs, machine.clock.local(now))));
+        machine.node = Some(Box::new(Shards::new(&params, count, machine.clock.local(now))));
     }
 
     pub fn drive_opened(&mut self, host: HostIndex, disk: usize, drive: DriveId) {

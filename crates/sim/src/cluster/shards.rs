@@ -38,12 +38,10 @@ pub struct Shards {
 
 impl Shards {
     /// Creates `count` shards. Their `shard` and `seed` are derived from `params`.
-    pub fn new(params: &NodeParams, count: u8, bugs: crate::Bugs, now: Time) -> Shards {
+    pub fn new(params: &NodeParams, count: u8, now: Time) -> Shards {
         let create = |index| {
             let (shard, seed) = (ShardId { index, count }, params.seed ^ u64::from(index) << 40);
-            let mut node = Node::new(NodeParams { shard, seed, ..params.clone() }, now);
-            node.set_bugs(bugs.node, bugs.store, bugs.volume);
-            node
+            Node::new(NodeParams { shard, seed, ..params.clone() }, now)
         };
         Shards {
             nodes: (0..count).map(create).collect(),

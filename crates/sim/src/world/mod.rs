@@ -12,7 +12,6 @@ mod queue;
 mod setup;
 mod trace;
 
-use crate::bugs::Bugs;
 use crate::cluster::cache::Caches;
 use crate::cluster::disk::{Disk, DiskLatency};
 use crate::cluster::effects::node_of;
@@ -168,7 +167,6 @@ pub struct Failure {
 pub struct World {
     pub now: Time,
     pub scenario: Scenario,
-    pub bugs: Bugs,
     pub rng: Rng,
     pub queue: Queue<Scheduled>,
     pub hosts: Vec<Host>,
@@ -208,7 +206,7 @@ const EVENTS_PER_INSTANT_MAX: u64 = 100_000;
 const IDLE_WAKES_MAX: u32 = 100;
 
 impl World {
-    pub fn new(scenario: Scenario, bugs: Bugs, print: bool) -> World {
+    pub fn new(scenario: Scenario, print: bool) -> World {
         let mut rng = Rng::new(scenario.seed ^ 0x5eed);
         let hosts = (0..scenario.nodes).map(|i| create_host(i, &scenario, &mut rng)).collect();
         let volumes = scenario.volumes.iter().map(|(layout, mix)| {
@@ -220,7 +218,7 @@ impl World {
             volumes: volumes.collect(),
             keys: proto::Map::default(),
             net: Net::new(scenario.latency.net_base, scenario.latency.net_jitter, scenario.bandwidth),
-            metad: Metad::new(&scenario, bugs.meta, rng.fork()),
+            metad: Metad::new(&scenario, rng.fork()),
             queue: Queue::default(),
             hosts,
             caches: Caches::default(),
@@ -240,7 +238,6 @@ impl World {
             watch: None,
             watched: BTreeMap::new(),
             scenario,
-            bugs,
             rng,
         };
         world.create_cluster();

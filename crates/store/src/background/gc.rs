@@ -15,7 +15,6 @@
 
 use crate::background::bad_blocks::BadBlockReporter;
 use crate::background::merge::MergePlan;
-use crate::bugs::Bugs;
 use crate::context::{Context, Phase};
 use crate::format::entry::DROP_EXTENTS;
 use crate::ids::{PhysicalExtent, ReplicaIndex};
@@ -25,6 +24,7 @@ use crate::space::allocator::Allocator;
 use crate::space::table::{Allocation, ExtentIndex};
 use crate::state::Disk;
 use crate::write::op::Completion;
+use proto::bugs::Bug;
 use proto::{Generation, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -267,7 +267,7 @@ impl GarbageCollector {
         let mut groups: BTreeMap<(Generation, u32), Vec<u32>> = BTreeMap::new();
         let mut markers = Vec::new();
         for (index, &extent) in extents.iter().enumerate() {
-            let garbage = cx.disk().unreferenced(replica, extent, cx.bugs());
+            let garbage = cx.disk().unreferenced(replica, extent);
             let plan = MergePlan::find(cx, deps.allocator, replica, extent, &garbage);
             self.expects_garbage |= plan.is_some() || !garbage.is_empty();
             if let Some(plan) = plan {
@@ -353,21 +353,24 @@ fn can_free_now(cx: &Context, extent: u32, garbage: PhysicalExtent) -> bool {
 
 impl Disk {
     /// Returns the sealed entries of an extent's chain from which no view reads any block.
-    pub(crate) fn unreferenced(&self, replica: ReplicaIndex, extent: u32, bugs: Bugs) -> Vec<PhysicalExtent> {
+    pub(crate) fn unreferenced(&self, replica: ReplicaIndex, extent: u32) -> Vec<PhysicalExtent> {
         let branch = self.records.branch_of(replica);
         if !branch.has_list() {
             return Vec::new();
         }
         let list = branch.record.retention;
-        let open = if bugs.late_list_frees { Generation(u32::MAX) } else { list.first_unsealed };
         let chain = self.chain(self.newest(replica, extent));
         let is_garbage = |index: &usize| {
             let generation = self.table.get(chain[*index]).generation;
-            let retained = if bugs.free_retained { None } else { branch.retained.at_or_above(generation) };
+            let retained = branch.retained.at_or_above(generation);
             let head = list.has_volume.then_some(list.head).filter(|head| *head >= generation);
             // Later views see only a subset of what the oldest view that includes this generation sees.
             let oldest_view = retained.into_iter().chain(head).min();
-            generation < open && oldest_view.is_none_or(|view| self.visible_mask(&chain[*index..], view) == 0)
+            let is_hidden = |view| self.visible_mask(&chain[*index..], view) == 0;
+            if generation >= list.first_unsealed {
+                return Bug::LateListFrees.fires_if(|| oldest_view.is_none_or(is_hidden));
+            }
+            oldest_view.is_none_or(is_hidden) || Bug::FreeRetained.fires_if(|| head.is_none_or(is_hidden))
         };
         (0..chain.len()).filter(is_garbage).map(|index| chain[index]).collect()
     }

@@ -26,6 +26,7 @@ use crate::format::page::{
 use crate::ids::{BlockRef, PhysicalExtent, SlotIndex};
 use crate::space::table::Allocation;
 use crate::state::Disk;
+use proto::bugs::Bug;
 use proto::{PageBuf, Span, Time};
 use std::collections::VecDeque;
 
@@ -184,7 +185,7 @@ impl Checkpointer {
         }
         let due_at = (*self.start_by.get_or_insert(cx.now + MAX_INTERVAL)).min(self.idle_at);
         self.retry_at = self.retry_at.filter(|time| *time > cx.now);
-        let (last, early_end) = if cx.bugs().writeback_before_flush {
+        let (last, early_end) = if Bug::WritebackBeforeFlush.is_enabled() {
             (journal.applied(), u64::MAX)
         } else if self.retry_at.is_some() || (!cx.is_under_pressure() && due_at > cx.now) {
             return false;
@@ -255,11 +256,10 @@ impl Checkpointer {
 
     fn write_page(&mut self, cx: &mut Context, zone: Zone, page: u32) {
         let Some((copy, sequence)) = cx.disk_mut().pages_mut(zone).start_write(page) else { return };
-        let ahead = zone == Zone::Table && cx.bugs().page_ahead;
         let disk = cx.disk();
         let mut buffer = PageBuf::zeroed(1);
         match zone {
-            Zone::Table => fill_table_page(disk, page, ahead, &mut buffer),
+            Zone::Table => fill_table_page(disk, page, &mut buffer),
             Zone::Records => {
                 let slots = page * RECORDS_PER_PAGE_U32..disk.records.slots();
                 for (index, slot) in slots.take(RECORDS_PER_PAGE).enumerate() {
@@ -267,6 +267,7 @@ impl Checkpointer {
                 }
             }
         }
+        let ahead = zone == Zone::Table && Bug::PageAhead.is_enabled();
         let last_batch = if ahead { disk.journal.next_seq() - 1 } else { disk.journal.flushed() };
         seal_page(&mut buffer, zone, disk.drive, u64::from(page), PageHeader { sequence, last_batch });
         let offset = disk.layout.page(zone, u64::from(page), copy);
@@ -302,13 +303,13 @@ impl Checkpointer {
     }
 }
 
-/// Encodes the flushed state of a table page's extents. `ahead` enables the seeded bug `page_ahead`.
-fn fill_table_page(disk: &Disk, page: u32, ahead: bool, buffer: &mut PageBuf) {
+/// Encodes the flushed state of a table page's extents.
+fn fill_table_page(disk: &Disk, page: u32, buffer: &mut PageBuf) {
     for (index, physical) in (page * TABLE_PER_PAGE_U32..disk.table.len()).take(TABLE_PER_PAGE).enumerate() {
         let entry = disk.table.get(PhysicalExtent(physical));
         let owned = match entry.allocation {
-            Allocation::Freed if ahead => false,
-            Allocation::Unflushed if ahead => true,
+            Allocation::Freed if Bug::PageAhead.fires() => false,
+            Allocation::Unflushed if Bug::PageAhead.fires() => true,
             _ => entry.in_page(),
         };
         if owned {

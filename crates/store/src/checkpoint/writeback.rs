@@ -12,6 +12,7 @@ use crate::ids::BlockRef;
 use crate::journal::overlay::Writeback;
 use crate::space::table::Allocation;
 use proto::Payload;
+use proto::bugs::Bug;
 use std::collections::VecDeque;
 
 /// Maximum blocks in one write (1 MiB).
@@ -39,11 +40,13 @@ impl Checkpointer {
     /// Pins are checked per block. If any read of the extent postponed its writeback, a busy extent could
     /// keep the journal full forever.
     fn ready_bytes(&self, cx: &Context, at: BlockRef) -> Option<Payload> {
-        let (disk, early) = (cx.disk(), cx.bugs().writeback_before_flush);
-        let flushed = if early { disk.journal.applied() } else { disk.journal.flushed() };
-        let block = disk.current_block(at).filter(|block| block.needs_writeback() && block.seq <= flushed)?;
+        let disk = cx.disk();
+        let is_flushed = |seq| seq <= disk.journal.flushed() || Bug::WritebackBeforeFlush.fires();
+        let block =
+            disk.current_block(at).filter(|block| block.needs_writeback() && is_flushed(block.seq))?;
         let allocation = disk.table.get(at.physical).allocation;
-        let owned = allocation == Allocation::Owned || early && allocation == Allocation::Unflushed;
+        let owned = allocation == Allocation::Owned
+            || allocation == Allocation::Unflushed && Bug::WritebackBeforeFlush.fires();
         self.loader.bytes(block.position).filter(|_| owned && !disk.table.is_pinned(at.physical, at.block))
     }
 

@@ -12,6 +12,7 @@
 
 use crate::format::chunk::{self, CHUNK_HEAD};
 use crate::format::layout::Layout;
+use proto::bugs::Bug;
 use proto::{DriveId, PageBuf, Payload};
 use std::collections::VecDeque;
 
@@ -109,7 +110,7 @@ impl Index {
         }
         let (capacity, written) = (self.capacity, self.full.partition_point(|chunk| chunk.bytes.is_none()));
         let chunk = &mut self.full[written];
-        if chunk.last > flushed || chunk.number >= from + capacity {
+        if chunk.number >= from + capacity || (chunk.last > flushed && !Bug::IndexEarly.fires()) {
             return None;
         }
         self.in_flight = true;

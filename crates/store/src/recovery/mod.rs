@@ -18,7 +18,6 @@ pub mod decide;
 mod ranges;
 pub mod replay;
 
-use crate::bugs::Bugs;
 use crate::checkpoint::superblock::SuperblockState;
 use crate::context::{Context, Job, Phase};
 use crate::event::{Effect, Failure, IoOp, IoResult, MountInfo, Notice};
@@ -34,6 +33,7 @@ use crate::recovery::replay::Replay;
 use crate::state::Disk;
 use crate::store::MountParams;
 use proto::Payload;
+use proto::bugs::Bug;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 
 /// Maximum pages per read of the record or table zone, counting both copies.
@@ -375,14 +375,14 @@ impl Recovery {
     }
 
     /// Returns the superblock that records this mount.
-    fn next_superblock(&self, replay: &Replay, bugs: Bugs) -> Superblock {
+    fn next_superblock(&self, replay: &Replay) -> Superblock {
         let (mut next, end) = (self.superblock().clone(), replay.end());
-        if self.may_have_lost_writes() && !bugs.ignore_doubt {
+        if self.may_have_lost_writes() && !Bug::IgnoreDoubt.fires() {
             next.doubt_at = end.next_seq;
-        } else if bugs.forget_doubt {
+        } else if next.doubt_at != 0 && Bug::ForgetDoubt.fires() {
             next.doubt_at = 0;
         }
-        if !next.clean && !bugs.trust_unclean_mount {
+        if !next.clean && !Bug::TrustUncleanMount.fires() {
             next.unclean_at = end.next_seq;
         }
         next.sequence += 1;
@@ -400,7 +400,7 @@ impl Recovery {
 
     /// Builds the drive's in-memory state from the finished replay.
     fn build_state(&mut self, cx: &mut Context, replay: Replay) -> Result<(), Failure> {
-        let next = self.next_superblock(&replay, cx.bugs());
+        let next = self.next_superblock(&replay);
         let (copy, old) = self.superblock.take().expect("the superblock has been read");
         self.replayed_batches = replay.end().next_seq - old.tail_seq;
         self.replayed_bytes = replay.pages_read() * BLOCK as u64;

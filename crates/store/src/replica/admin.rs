@@ -15,6 +15,7 @@ use crate::state::Disk;
 use crate::store::Store;
 use crate::write::intake::BlockedRequest;
 use crate::write::op::{Completion, Deferred, Op};
+use proto::bugs::Bug;
 use proto::control::StoredReplica;
 use proto::limits::{CHUNK_SHIFT_MAX, CHUNK_SHIFT_MIN, NAME_MAX, REPORT_RUNS_MAX};
 use proto::message::{
@@ -101,7 +102,7 @@ impl Store {
         };
         let slot = branch_mut(&mut self.cx, scope.branch)?.slot;
         self.cx.queue_slot(scope.branch, slot, Completion::AfterFlush(Box::new(response)));
-        if is_fence && self.cx.bugs().check_before_queue {
+        if is_fence && Bug::CheckBeforeQueue.fires_if(|| self.cx.intake.queued().nth(1).is_some()) {
             self.cx.intake.overtake_queue();
         }
         Ok(())
@@ -122,11 +123,9 @@ impl Store {
         let replicas = branch.replica_list();
         self.allocator.revoke_branch_credits(branch);
         self.allocator.cancel_reservations(&replicas);
-        if !self.cx.bugs().report_undrained {
-            self.cx
-                .intake
-                .cancel_large(|large| large.epoch < scope.epoch && replicas.contains(&large.op.replica));
-        }
+        self.cx.intake.cancel_large(|large| {
+            large.epoch < scope.epoch && replicas.contains(&large.op.replica) && !Bug::ReportUndrained.fires()
+        });
         self.end_attempts(|replica, _| replicas.contains(&replica));
         self.cx.cancel_blocked(|blocked| {
             matches!(blocked.request, BlockedRequest::Fetch(_)) && replicas.contains(&blocked.range.replica)
@@ -276,15 +275,13 @@ impl Store {
 /// Cancels the replicas' operations that have no position in the journal yet: large writes in flight, and
 /// blocked requests.
 fn cancel_unordered(cx: &mut Context, replicas: &[ReplicaIndex]) {
-    if !cx.bugs().report_undrained {
-        cx.intake.cancel_large(|large| replicas.contains(&large.op.replica));
-    }
+    cx.intake.cancel_large(|large| replicas.contains(&large.op.replica) && !Bug::ReportUndrained.fires());
     cx.cancel_blocked(|blocked| replicas.contains(&blocked.range.replica));
 }
 
 /// Updates a branch's record to say that its doubt has ended. The in-memory flag follows after the flush.
 fn end_doubt(cx: &mut Context, scope: &Scope) -> Result<(), Refusal> {
-    cx.disk().check_epoch(scope, cx.bugs())?;
+    cx.disk().check_epoch(scope)?;
     let seq = cx.disk().journal.next_seq();
     let branch = branch_mut(cx, scope.branch)?;
     branch.record.clear_seq = seq;
@@ -294,7 +291,7 @@ fn end_doubt(cx: &mut Context, scope: &Scope) -> Result<(), Refusal> {
 
 /// Records that the branch's replicas agree with their peers. A crash before the flush marks them again.
 fn mark_compared(cx: &mut Context, scope: &Scope) -> Result<(), Refusal> {
-    cx.disk().check_epoch(scope, cx.bugs())?;
+    cx.disk().check_epoch(scope)?;
     let seq = cx.disk().journal.next_seq();
     let branch = branch_mut(cx, scope.branch)?;
     (branch.record.compared_seq, branch.uncompared) = (seq, false);
@@ -366,7 +363,7 @@ fn configure(
     scope: &Scope,
     configuration: Configuration,
 ) -> Result<(), Refusal> {
-    cx.disk().check_epoch(scope, cx.bugs())?;
+    cx.disk().check_epoch(scope)?;
     let replica = cx.disk().check_replica(scope)?;
     let slot = cx.disk_mut().records.replica_mut(replica).update_configuration(&configuration);
     let completion = if to.token == 0 { Completion::None } else { Completion::Done { token: to.token } };

@@ -7,7 +7,6 @@
 //! Replicas with the same content therefore compare equal even if they have freed or merged different
 //! extents.
 
-use crate::bugs::Bugs;
 use crate::format::page::Presence;
 use crate::ids::{PhysicalExtent, ReplicaIndex};
 use crate::state::Disk;
@@ -156,10 +155,10 @@ impl Disk {
     }
 
     /// Computes the response to a request that describes a replica's content.
-    pub(crate) fn describe(&self, scope: &Scope, request: &Request, bugs: Bugs) -> Result<Reply, Refusal> {
+    pub(crate) fn describe(&self, scope: &Scope, request: &Request) -> Result<Reply, Refusal> {
         Ok(match request {
             Request::Manifest { view, after, first_extent, source_process } => {
-                let replica = self.check_reader(scope, *view, source_process.is_some(), bugs)?;
+                let replica = self.check_reader(scope, *view, source_process.is_some())?;
                 self.check_after(replica, *view, *after)?;
                 self.manifest(replica, *view, *after, *first_extent)
             }
@@ -178,12 +177,12 @@ impl Disk {
                 Reply::Fingerprint(self.summarize(replica, views, *include_head, *first_unsealed))
             }
             Request::Map { view, range } => {
-                let replica = self.check_reader(scope, *view, false, bugs)?;
+                let replica = self.check_reader(scope, *view, false)?;
                 self.check_range(replica, *range)?;
                 self.map(replica, *range, |states| states.0, *view)
             }
             Request::Changes { view, after, range } => {
-                let replica = self.check_reader(scope, *view, false, bugs)?;
+                let replica = self.check_reader(scope, *view, false)?;
                 let withdrawn = |r| if r == Refusal::UnknownView { Refusal::BaseViewDeleted } else { r };
                 self.check_after(replica, *view, *after).map_err(withdrawn)?;
                 self.check_range(replica, *range)?;

@@ -21,6 +21,7 @@ use crate::ids::ReplicaIndex;
 use crate::replica::records::{Branch, Replica};
 use crate::state::Disk;
 use crate::write::op::{Completion, Deferred};
+use proto::bugs::Bug;
 use proto::{ChunkIndex, Generation, Generations, Incarnation, RetentionList};
 use std::collections::BTreeSet;
 
@@ -134,17 +135,11 @@ impl Disk {
         let open = self.records.branch_of(replica).record.retention.first_unsealed;
         if record.is_complete { Generation(open.0.saturating_sub(1)) } else { record.complete_through }
     }
-    /// Returns true if a reader without a session may read this view. `allow_incomplete` enables a seeded
-    /// bug.
-    pub(crate) fn serves(
-        &self,
-        replica: ReplicaIndex,
-        generation: Generation,
-        allow_incomplete: bool,
-    ) -> bool {
+    /// Returns true if a reader without a session may read this view.
+    pub(crate) fn serves(&self, replica: ReplicaIndex, generation: Generation) -> bool {
         let branch = self.records.branch_of(replica);
         let sealed =
             generation < branch.record.retention.first_unsealed && branch.retained.contains(generation);
-        sealed && (allow_incomplete || generation <= self.complete_through(replica))
+        sealed && (generation <= self.complete_through(replica) || Bug::ServeIncomplete.fires())
     }
 }

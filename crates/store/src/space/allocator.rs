@@ -21,6 +21,7 @@ use crate::ids::{PhysicalExtent, ReplicaIndex};
 use crate::replica::records::Branch;
 use crate::space::markers::ZeroPlan;
 use crate::state::Disk;
+use proto::bugs::Bug;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{Reply, Scope, SpaceProbe};
 use proto::{BlockRange, Generation, Refusal, Span, Time, Version};
@@ -202,7 +203,7 @@ impl Allocator {
     ) -> Result<(), Refusal> {
         let CreditRequest { to, scope, wanted, probe, .. } = request;
         let (now, holder) = (cx.now, (to.source, scope.epoch));
-        cx.disk().check_epoch(&scope, cx.bugs())?;
+        cx.disk().check_epoch(&scope)?;
         let (allocated, frees_older) =
             probe.map_or(Ok((false, false)), |probe| self.evaluate_probe(cx, to.source, &scope, probe))?;
         self.revoke_credits(cx, |branch| {
@@ -282,13 +283,14 @@ impl Allocator {
         let promised = self.committed(cx.now) + emergency_reserve(disk);
         let suffices = |free: u64| request.wanted > 0 && free > full_at && free > promised;
         let granted = suffices(free_extents(disk));
-        if request.wanted > 0 && !granted && !cx.bugs().refuse_freed {
+        if request.wanted > 0 && !granted {
             let space_pending =
                 cx.now < self.borrowed_until || gc_freeing || suffices(u64::from(disk.table.free_soon()));
-            if (frees_older || space_pending) && cx.now < request.deadline {
+            let expects_space = (frees_older || space_pending) && !Bug::RefuseFreed.fires();
+            if expects_space && cx.now < request.deadline {
                 self.waiting.push(request);
                 return Ok(None);
-            } else if space_pending {
+            } else if expects_space && space_pending {
                 return Err(Refusal::SpacePending);
             }
         }

@@ -14,6 +14,7 @@ use crate::space::table::{Allocation, TableEntry};
 use crate::state::Disk;
 use crate::write::intake::ExtentRange;
 use crate::write::op::Completion;
+use proto::bugs::Bug;
 use proto::{Generation, Set, Version};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -203,7 +204,7 @@ fn examine(cx: &Context, extent: u32, candidate: PhysicalExtent, out_of_space: b
     let all_zero = entry.states == States::ALL_ZERO;
     // Zero blocks hide older data. Absent blocks do not.
     let hides = entry.states.any_zero() && (disk.has_parent(entry.replica) || entry.older.is_some());
-    if hides && !cx.bugs().drop_hiding_zero {
+    if hides && !Bug::DropHidingZero.fires() {
         let has_own_marker =
             entry.older.is_marker() && disk.table.get(entry.older).generation == entry.generation;
         return match (candidate.is_marker(), all_zero || has_own_marker, replica.attempt.is_none()) {

@@ -13,6 +13,7 @@ use crate::space::markers::ZeroPlan;
 use crate::store::Store;
 use crate::write::intake::{BlockedRequest, ExtentRange};
 use crate::write::op::{Completion, Op};
+use proto::bugs::Bug;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{Request, RequestFrame, Scope};
 use proto::record::RawRecord;
@@ -35,7 +36,7 @@ fn check_write(
     payload: &Payload,
 ) -> Result<ExtentRange, Refusal> {
     let disk = cx.disk();
-    disk.check_epoch(scope, cx.bugs())?;
+    disk.check_epoch(scope)?;
     let replica = disk.check_replica(scope)?;
     disk.check_range(replica, record.range)?;
     let valid = (record.branch, record.chunk, record.incarnation)
@@ -104,10 +105,10 @@ impl Store {
                 self.admit_repair(to, &range, &record, payload, expected_version)?;
             }
             Request::Flush => {
-                cx.disk().check_epoch(&scope, cx.bugs())?;
+                cx.disk().check_epoch(&scope)?;
                 cx.flusher.request_for_session(to, cx.intake.close_period());
             }
-            Request::Watermarks => cx.disk().check_epoch(&scope, cx.bugs())?,
+            Request::Watermarks => cx.disk().check_epoch(&scope)?,
             Request::Credit { wanted, probe } => {
                 let request = CreditRequest::new(to, scope, wanted, probe, cx.now);
                 self.allocator.request_credits(cx, request, self.collector.is_freeing())?;
@@ -124,7 +125,7 @@ impl Store {
             | Request::Map { .. }
             | Request::Changes { .. }
             | Request::FindAbsent { .. }
-            | Request::Usage => cx.reply(to, cx.disk().describe(&scope, &request, cx.bugs())?),
+            | Request::Usage => cx.reply(to, cx.disk().describe(&scope, &request)?),
             Request::Lease { .. } | Request::LeaseReturn { .. } | Request::Ping => {
                 return Err(Refusal::Invalid);
             }
@@ -145,9 +146,11 @@ impl Store {
         let Store { cx, allocator, .. } = self;
         let (extent, generation) = (record.range.extent(), record.generation);
         let mut existing = cx.disk().find(replica, extent, generation);
-        if cx.bugs().write_into_sealed {
-            existing = Some(cx.disk().newest(replica, extent))
-                .filter(|newest| newest.is_some() && !newest.is_marker());
+        let newest = || {
+            Some(cx.disk().newest(replica, extent)).filter(|newest| newest.is_some() && !newest.is_marker())
+        };
+        if Bug::WriteIntoSealed.fires_if(|| newest() != existing) {
+            existing = newest();
         }
         let budget = if has_credit { Budget::Credit } else { Budget::without_credit(cx.disk(), replica) };
         let completion =
@@ -241,12 +244,13 @@ impl Store {
         let unchanged = !cx.intake.conflicts(range)
             && !cx.intake.has_pending_write(physical)
             && cx.disk().version(physical) == failed;
-        let (block, over_newer) = (record.range.first % BLOCKS_PER_EXTENT, cx.bugs().repair_over_newer);
-        if !self.reporter.accepts_repair(cx, physical, block, record.checksums[0], unchanged) && !over_newer {
+        let block = record.range.first % BLOCKS_PER_EXTENT;
+        let accepted = self.reporter.accepts_repair(cx, physical, block, record.checksums[0], unchanged);
+        if !accepted && !Bug::RepairOverNewer.fires() {
             return Err(Refusal::BlockChanged);
         }
         // A repair restores the previous content, so the extent keeps its version.
-        let version = if over_newer { record.version } else { failed };
+        let version = if accepted { failed } else { record.version };
         let raw = RawRecord::from_record(&Record { version, ..record.clone() });
         let op = cx.data_op(to.source, raw, Some(payload), range.replica, physical);
         cx.queue_data(Op { completion: Completion::Repaired { token: to.token }, ..op });

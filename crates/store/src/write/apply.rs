@@ -13,6 +13,7 @@ use crate::state::Disk;
 use crate::store::Store;
 use crate::write::op::{MarkerChange, Op};
 use proto::Version;
+use proto::bugs::Bug;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::BlockState;
 use proto::record::{KIND_WRITE, KIND_ZERO};
@@ -55,7 +56,7 @@ impl Store {
     fn apply_small_write(&mut self, op: &Op, seq: u64, position: u64) {
         let first = op.raw.first.get() % BLOCKS_PER_EXTENT;
         let blocks = first..first + op.raw.count.get();
-        if self.cx.bugs().supersede_sealed {
+        if Bug::SupersedeSealed.is_enabled() {
             evict_older_generations(self.cx.disk_mut(), op.physical, blocks.clone(), seq);
         }
         let disk = self.cx.disk_mut();
@@ -87,7 +88,7 @@ impl Store {
             if cx.disk().table.get(old).allocation == Allocation::Reserved || cx.intake.has_pending_write(old)
             {
                 assert!(
-                    cx.bugs().late_large_entry,
+                    Bug::LateLargeEntry.is_enabled(),
                     "a newer write was admitted to an extent that a large write has locked"
                 );
                 return cx.disk_mut().table.unreserve(op.physical);
@@ -132,12 +133,12 @@ impl Store {
     /// A discard must raise the versions of its extents, because a fence report selects extents by version.
     /// The seeded bug `forget_discards` omits that.
     fn version_after_discard(&self, version: Version) -> Version {
-        if self.cx.bugs().forget_discards { Version::ZERO } else { version }
+        if Bug::ForgetDiscards.fires() { Version::ZERO } else { version }
     }
 
     fn apply_fetch(&mut self, op: &Op, seq: u64, mut position: u64) {
         let (physical, masks, version) = (op.physical, FetchMasks::of(&op.raw), version_of(&op.raw));
-        let skip_newer = self.cx.bugs().replay_fetch_over_newer;
+        let skip_newer = Bug::ReplayFetchOverNewer.is_enabled();
         let disk = self.cx.disk.as_mut().expect("the drive is mounted");
         disk.table.allocate(physical, seq);
         disk.note_version(physical, version);
@@ -223,7 +224,6 @@ impl Store {
 
     /// Removes an extent from its chain. It can be reallocated once batch `seq` is flushed.
     fn free_extent(&mut self, physical: PhysicalExtent, seq: u64) {
-        let reuse_early = self.cx.bugs().reuse_before_flush;
         let disk = self.cx.disk_mut();
         for old in disk.overlay.clear(physical) {
             disk.journal.block_superseded(old, seq);
@@ -232,7 +232,7 @@ impl Store {
         let newer = disk.unlink(extent, physical);
         disk.bad_blocks.remove_extent(physical);
         disk.table.free(physical, seq);
-        if reuse_early {
+        if Bug::ReuseBeforeFlush.fires() {
             disk.table.reuse_at_once(physical);
         }
         self.reclaimer.on_older_removed(disk, extent, newer);
@@ -284,7 +284,9 @@ fn evict_older_generations(
 ) {
     for older in disk.chain(disk.table.get(physical).older) {
         for block in blocks.clone() {
-            if disk.overlay.get(older, block).is_some_and(|old| old.writeback == Writeback::Pending) {
+            if disk.overlay.get(older, block).is_some_and(|old| old.writeback == Writeback::Pending)
+                && Bug::SupersedeSealed.fires()
+            {
                 let (old, final_version) = disk.overlay.remove(older, block);
                 disk.journal.block_superseded(old.seq, seq);
                 if let Some(version) = final_version {

@@ -27,6 +27,7 @@ use crate::state::Disk;
 use crate::store::Store;
 use crate::write::op::{Completion, Deferred, Op};
 use proto::BranchId;
+use proto::bugs::Bug;
 use proto::limits::{BLOCK, EXTENT};
 use proto::message::{Ack, Reply};
 use proto::record::{RECORD_BYTES, RawRecord};
@@ -169,8 +170,7 @@ impl Store {
             cx.durability.on_fua_submitted(cx.now, seq);
         }
         cx.submit(Job::Batch(seq), IoOp::Write { offset, pieces, fua });
-        // Seeded bug, enabled only in tests.
-        if cx.bugs().ack_before_journal {
+        if Bug::AckBeforeJournal.fires() {
             self.acknowledge_early(seq);
         }
     }
@@ -179,8 +179,7 @@ impl Store {
     pub(crate) fn on_batch_written(&mut self, seq: u64) {
         self.cx.disk_mut().journal.on_written(seq);
         self.cx.durability.on_batch_written(self.cx.now, seq);
-        // Seeded bug, enabled only in tests.
-        if self.cx.bugs().ack_without_prefix {
+        if Bug::AckWithoutPrefix.fires_if(|| seq > self.cx.disk().journal.applied() + 1) {
             self.acknowledge_early(seq);
         }
         while let Some((seq, batch)) = self.cx.disk_mut().journal.apply_next() {
@@ -244,8 +243,7 @@ impl Store {
                 Completion::Collected => self.collector.on_drop_applied(),
                 Completion::Merged => self.collector.on_merge_applied(seq),
                 Completion::AfterFlush(response) => {
-                    // Seeded bug, enabled only in tests.
-                    if self.cx.bugs().epoch_unflushed && matches!(*response, Deferred::Report { .. }) {
+                    if matches!(*response, Deferred::Report { .. }) && Bug::EpochUnflushed.fires() {
                         admin::respond(&mut self.cx, *response);
                     } else {
                         self.cx.flusher.defer(seq, *response);
@@ -276,11 +274,11 @@ impl Store {
 /// that flush unnecessary.
 fn replaces_flush(cx: &Context, ops: &[Op]) -> bool {
     cx.durability.benefits_from_fua()
-        && (cx.durability.covers_sealed(&cx.disk().journal) || cx.bugs().fua_without_prefix)
         && ops.iter().any(|op| cx.flusher.is_awaited(op.period))
         // The data of a large write is outside the batch, and needs a flush anyway.
         && cx.intake.large_count() == 0
         && !ops.iter().any(Op::is_large)
+&& (cx.durability.covers_sealed(&cx.disk().journal) || Bug::FuaWithoutPrefix.fires())
 }
 
 /// Writes the entry units of a batch header.

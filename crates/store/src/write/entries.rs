@@ -11,6 +11,7 @@ use crate::space::markers::group_by_window;
 use crate::space::table::Allocation;
 use crate::write::intake::{Blocked, BlockedRequest, ExtentRange, LargeWrite};
 use crate::write::op::{Completion, MarkerChange, Op};
+use proto::bugs::Bug;
 use proto::record::{KIND_WRITE, KIND_ZERO, RawRecord};
 use proto::{BranchId, Generation, Payload, Record, Refusal, Version};
 use std::collections::BTreeMap;
@@ -159,7 +160,7 @@ impl Context {
         let LargeWrite { op, cancelled, .. } = self.intake.remove_large(key);
         let ExtentKey { branch, chunk, .. } = entry::key_of(&op.raw);
         let exists = self.disk().records.replica_index(branch, chunk) == Some(op.replica);
-        if cancelled && !(exists && self.bugs().late_large_entry) {
+        if cancelled && !(exists && Bug::LateLargeEntry.fires()) {
             self.cancel(&op);
         } else {
             self.queue_data(op);

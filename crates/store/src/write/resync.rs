@@ -16,6 +16,7 @@ use crate::state::Disk;
 use crate::store::Store;
 use crate::write::intake::{BlockedRequest, ExtentRange};
 use crate::write::op::{Completion, Op};
+use proto::bugs::Bug;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{BlockState, View};
 use proto::record::Checksum;
@@ -61,12 +62,9 @@ impl Store {
         let previous = disk.visible_blocks(disk.newest(replica, extent), View::At(fetched.previous_view));
         let hidden = masks.absent & mask_of_present(&previous);
         // Writes since the attempt began belong to the head, so they do not affect fetches of older views.
-        let overwrite = cx.bugs().fetch_over_newer || cx.bugs().replay_fetch_over_newer;
-        let newer = if generation == attempt.generation && !overwrite {
-            attempt.written.of_extent(extent)
-        } else {
-            0
-        };
+        let newer = if generation == attempt.generation { attempt.written.of_extent(extent) } else { 0 };
+        let overwrites = newer != 0 && (Bug::FetchOverNewer.fires() || Bug::ReplayFetchOverNewer.fires());
+        let newer = if overwrites { 0 } else { newer };
         let payload = without_blocks(&fetched.payload, masks.data, newer);
         masks = FetchMasks {
             data: masks.data & !newer,

@@ -16,6 +16,7 @@ mod crash;
 mod model;
 mod world;
 
+use proto::bugs::{Bug, Component, Switches};
 use world::World;
 
 const STEPS: u32 = 300;
@@ -25,8 +26,8 @@ fn env_number(name: &str, default: u64) -> u64 {
 }
 
 /// Runs one walk and returns the first violation.
-fn walk(seed: u64, bugs: store::Bugs) -> Result<(), String> {
-    let mut world = World::new(seed, bugs);
+fn walk(seed: u64) -> Result<(), String> {
+    let mut world = World::new(seed);
     for _ in 0..STEPS {
         world.step()?;
     }
@@ -37,7 +38,7 @@ fn walk(seed: u64, bugs: store::Bugs) -> Result<(), String> {
 fn random_walks_match_the_model() {
     let from = env_number("WALK_FROM", 1);
     for seed in from..from + env_number("WALK_SEEDS", 60) {
-        if let Err(e) = walk(seed, store::Bugs::NONE) {
+        if let Err(e) = walk(seed) {
             panic!("seed {seed}: {e}");
         }
     }
@@ -46,22 +47,24 @@ fn random_walks_match_the_model() {
 /// Seeded bugs that a walk cannot find. A walk is too short to fill an index chunk, or to lose power between
 /// a writeback and the next flush (the `mount` tests cover that rule). It also never corrupts blocks or
 /// probes a full drive. The simulator finds these bugs.
-#[cfg(feature = "bugs")]
-const NOT_FOUND_BY_WALKS: [&str; 4] =
-    ["index_early", "writeback_before_flush", "repair_over_newer", "refuse_freed"];
+const NOT_FOUND_BY_WALKS: [Bug; 4] =
+    [Bug::IndexEarly, Bug::WritebackBeforeFlush, Bug::RepairOverNewer, Bug::RefuseFreed];
 
 /// Most bugs are found within the first thirty seeds.
-#[cfg(feature = "bugs")]
 #[test]
 fn each_seeded_bug_is_found() {
     let mut missed = Vec::new();
-    for name in store::Bugs::NAMES.iter().filter(|n| !NOT_FOUND_BY_WALKS.contains(n)) {
-        let bugs = store::Bugs::named(name).expect("NAMES lists only known bugs");
+    let of_store = Bug::ALL.iter().copied().filter(|bug| bug.component() == Component::Store);
+    for bug in of_store.filter(|bug| !NOT_FOUND_BY_WALKS.contains(bug)) {
+        let switches = Switches::enable(bug);
         let seeds = env_number("WALK_BUG_SEEDS", 3000);
-        match (1..=seeds).find_map(|seed| walk(seed, bugs).err().map(|e| (seed, e))) {
-            Some((seed, e)) => println!("{name}: seed {seed}: {e}"),
-            None => missed.push(*name),
+        match (1..=seeds).find_map(|seed| walk(seed).err().map(|e| (seed, e))) {
+            Some((seed, e)) => println!("{bug:?}: seed {seed}: {e}"),
+            None if switches.take_reached().contains(bug) => {
+                missed.push(format!("{bug:?} was reached but not detected"))
+            }
+            None => missed.push(format!("{bug:?} was never reached")),
         }
     }
-    assert!(missed.is_empty(), "not found: {missed:?}");
+    assert!(missed.is_empty(), "{missed:#?}");
 }

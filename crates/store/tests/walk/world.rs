@@ -12,7 +12,7 @@ use store::event::FetchedExtent;
 use store::event::{DeviceSettings, DiscardPolicy};
 use store::medium::Medium;
 use store::view::BlockView;
-use store::{Bugs, Effect, Event, IoId, MountParams, Source, Store};
+use store::{Effect, Event, IoId, MountParams, Source, Store};
 
 pub const CHUNKS: u32 = 2;
 /// The number of extents per chunk that the walk uses.
@@ -42,7 +42,6 @@ pub struct PendingRead {
 
 pub struct World {
     pub rng: Xoshiro256PlusPlus,
-    pub bugs: Bugs,
     pub medium: Medium,
     pub store: Store,
     pub now: Time,
@@ -127,7 +126,7 @@ pub struct ReplicaOrders {
 }
 
 impl World {
-    pub fn new(seed: u64, bugs: Bugs) -> World {
+    pub fn new(seed: u64) -> World {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let volatile = rng.random_ratio(4, 5);
         // Odd seeds use a ring that is long enough to fill index chunks.
@@ -139,7 +138,6 @@ impl World {
             Store::new(MountParams { volatile_cache: volatile || declared, ..mount_params(size, 1, 1) });
         let mut world = World {
             rng,
-            bugs,
             medium,
             store,
             now: Time(1),
@@ -165,14 +163,8 @@ impl World {
             replicas: ReplicaOrders::default(),
         };
         world.model.unwritten = if world.parent { ABSENT } else { 0 };
-        world.set_bugs();
         world.drain().expect("a mount starts with reads only");
         world
-    }
-    pub fn set_bugs(&mut self) {
-        #[cfg(feature = "bugs")]
-        self.store.set_bugs(self.bugs);
-        let _ = self.bugs;
     }
     pub fn random(&mut self, bound: u64) -> u64 {
         self.rng.random_range(0..bound.max(1))
@@ -186,7 +178,6 @@ impl World {
         let params = mount_params(self.medium.size(), self.boot, self.mounts);
         let volatile_cache = self.reports_cache();
         self.store = Store::new(MountParams { now: self.now, volatile_cache, ..params });
-        self.set_bugs();
         self.mounted = false;
         self.settled = false;
         self.queue.clear();

@@ -23,6 +23,7 @@ use crate::io::requests::Requests;
 use crate::io::split::{ChunkRange, Piece, split_at_multiples};
 use crate::io::window::WriteWindow;
 use crate::rpc::Purpose;
+use proto::bugs::Bug;
 use proto::control::SessionKind;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{BlockState, Run};
@@ -162,7 +163,7 @@ impl Parents {
                 &cx.attached.views.parents,
                 cx.now,
             );
-            if cx.bugs.has(|b| b.parent_head) {
+            if Bug::ParentHead.fires() {
                 chain.read_heads();
             }
             for node in cx.peers.nodes().map(|node| &cx.peers[node]).filter(|node| node.connection.is_some())

@@ -13,6 +13,7 @@ use super::zeroes::zeroes_take_space;
 use crate::context::{Context, Phase, TICK};
 use crate::index::{DriveIx, OpId, SlotSet, Table};
 use crate::rpc::Purpose;
+use proto::bugs::Bug;
 use proto::message::{Request, SpaceProbe};
 use proto::{Generation, Refusal, Span, Time};
 
@@ -163,8 +164,7 @@ impl Credits {
         match response {
             ProbeResponse::Credits { granted, allocated } => {
                 let full = granted == 0 && !allocated;
-                match slot.filter(|_| granted > 0 || (full && cx.bugs.has(|b| b.full_replica_stays_in_sync)))
-                {
+                match slot.filter(|_| granted > 0 || (full && Bug::FullReplicaStaysInSync.fires())) {
                     Some(slot) => space.credits.insert(slot),
                     None => space.no_space |= full && required,
                 }

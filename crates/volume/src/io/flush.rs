@@ -13,6 +13,7 @@ use super::window::WriteWindow;
 use crate::context::{Context, TICK};
 use crate::index::{DriveIx, Table};
 use crate::rpc::{Purpose, Token};
+use proto::bugs::Bug;
 use proto::message::Request;
 use proto::{ChunkIndex, Span, Time, Version, Watermarks};
 use std::collections::VecDeque;
@@ -219,9 +220,9 @@ pub(crate) fn drives_to_flush(cx: &Context, chunks: Option<&[ChunkIndex]>) -> im
     let of_all = cx.members.required_drives().take_while(move |_| chunks.is_none());
     let listed = chunks.into_iter().flatten().map(|&chunk| &cx.members[chunk]);
     let of_some = listed.flat_map(|chunk| chunk.replicas(chunk.required));
-    of_all.chain(of_some.map(|replica| replica.drive)).filter(|&drive| {
-        !cx.bugs.has(|b| b.flush_misses_target) || cx.members.in_sync_on(drive).next().is_some()
-    })
+    of_all
+        .chain(of_some.map(|replica| replica.drive))
+        .filter(|&drive| !Bug::FlushMissesTarget.fires_if(|| cx.members.in_sync_on(drive).next().is_none()))
 }
 
 /// Whether the drive's flushes do not count, because it has an in-sync replica in doubt. That replica is
@@ -229,7 +230,7 @@ pub(crate) fn drives_to_flush(cx: &Context, chunks: Option<&[ChunkIndex]>) -> im
 /// writes it lost.
 pub(crate) fn flushes_are_ignored(cx: &Context, drive: DriveIx) -> bool {
     cx.is_serving()
-        && !cx.bugs.has(|b| b.doubt_raises_watermark)
         && cx.peers[drive].in_doubt
         && cx.members.in_sync_on(drive).any(|(_, replica)| cx.peers.is_in_doubt(replica))
+        && !Bug::DoubtRaisesWatermark.fires()
 }

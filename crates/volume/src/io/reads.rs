@@ -18,6 +18,7 @@ use crate::event::Notice;
 use crate::index::{Arena, FetchId, OpId, Slot, SlotSet};
 use crate::request::ReadPiece;
 use crate::rpc::Purpose;
+use proto::bugs::Bug;
 use proto::limits::BLOCK;
 use proto::message::{BlockState, Request, Run, View};
 use proto::record::Checksum;
@@ -270,7 +271,7 @@ impl Reads {
     fn take_if_complete(&mut self, cx: &mut Context, id: FetchId) -> Option<Fetch> {
         let mut fetch = (self.fetches[id].outstanding == 0).then(|| self.fetches.remove(id))?;
         fetch.parts.sort_by_key(|part| part.range.first);
-        if cx.bugs.has(|b| b.own_key_for_parent) {
+        if Bug::OwnKeyForParent.fires_if(|| fetch.parts.iter().any(|part| part.level.is_some())) {
             fetch.parts.iter_mut().for_each(|part| part.level = None);
         }
         // A repair copies the block as it is stored.

@@ -23,6 +23,7 @@ use crate::context::{Context, Phase};
 use crate::event::Leases;
 use crate::index::{Arena, OpId, RequestId};
 use crate::request::{Finding, GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
+use proto::bugs::Bug;
 use proto::limits::{BLOCK, EXTENT};
 use proto::message::Run;
 use proto::{ChunkIndex, PageBuf, Payload, Ticket};
@@ -404,7 +405,7 @@ impl Requests {
             // none.
             let short = op.request().map(|id| &self.requests[id]).filter(|request| request.is_short());
             let bytes = short.map_or(op.piece.bytes(), |request| request.bytes.clone());
-            let counted = |chunk: ChunkIndex| cx.members[chunk].counted(cx.bugs.has(|b| b.count_proposed));
+            let counted = |chunk: ChunkIndex| cx.members[chunk].counted();
             let chunks = cx.geometry.locate(bytes.start).0.0..=cx.geometry.locate(bytes.end - 1).0.0;
             let degraded = chunks.map(ChunkIndex).find(|&chunk| !cx.meets_minimum(chunk, counted(chunk)));
             let decided = degraded.is_some_and(|chunk| cx.members[chunk].proposal.is_none());
@@ -419,7 +420,9 @@ impl Requests {
         }
         let op = &mut self.ops[id];
         let exclusive = op.needs_exclusive_lock();
-        if !cx.bugs.has(|b| if exclusive { b.no_range_lock } else { b.read_unacknowledged }) {
+        let skips_lock =
+            if exclusive { Bug::NoRangeLock.fires() } else { Bug::ReadUnacknowledged.is_enabled() };
+        if !skips_lock {
             op.lock.exclusive = exclusive;
             op.lock.waiting_extents = self.lock.lock(id, op.piece.chunk, op.piece.range, exclusive);
         }
@@ -487,10 +490,11 @@ impl Requests {
 
     /// Stores the result of a read or map. It may include overlapping writes that are still in flight, so the
     /// operation completes only after those.
-    pub fn read_arrived(&mut self, cx: &Context, id: OpId, result: OpKind) {
+    pub fn read_arrived(&mut self, id: OpId, result: OpKind) {
         let op = &mut self.ops[id];
-        if !cx.bugs.has(|b| b.read_unacknowledged) {
-            self.lock.holders(op.piece.chunk, op.piece.range, &mut self.scratch);
+        self.lock.holders(op.piece.chunk, op.piece.range, &mut self.scratch);
+        if Bug::ReadUnacknowledged.fires_if(|| !self.scratch.is_empty()) {
+            self.scratch.clear();
         }
         (op.kind, op.lock.blockers) = (result, self.scratch.len());
         if self.scratch.is_empty() {
@@ -512,7 +516,7 @@ impl Requests {
             let chunk = &cx.members[piece.chunk];
             let unleased =
                 chunk.replicas(chunk.required).find(|replica| !cx.holds_lease(replica.drive, leases));
-            if let Some(replica) = unleased.filter(|_| !cx.bugs.has(|b| b.no_lease_check)) {
+            if let Some(replica) = unleased.filter(|_| !Bug::NoLeaseCheck.fires()) {
                 cx.peers.begin_lease_wait(cx.now, replica.drive);
                 return true;
             }
@@ -575,7 +579,7 @@ impl Requests {
             let request = op.request().filter(|_| op.writes()).map(|id| &mut self.requests[id]);
             match request.filter(|request| (request.fua || request.ops_in_progress > 1) && request.is_short())
             {
-                Some(request) if !cx.bugs.has(|b| b.unlock_early) => {
+                Some(request) if !Bug::UnlockEarly.fires() => {
                     request.holds_locks = true;
                     self.lock.pass_on(id, request.ticket, (chunk, range), &mut self.scratch);
                 }

@@ -288,7 +288,7 @@ impl WriteWindow {
             return Some(Settled::TooFewReplicas(index));
         }
         // `min_in_sync` does not apply to reconciliation, whose writes are not acknowledged to a guest.
-        let counted = chunk.counted(cx.bugs.has(|b| b.count_proposed));
+        let counted = chunk.counted();
         let now_done = all_required && (write.op.is_none() || cx.meets_minimum(index, write.acked & counted));
         write.done |= now_done;
         let (op, bytes) = (write.op.filter(|_| now_done), write.bytes());

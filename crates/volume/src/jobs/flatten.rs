@@ -27,6 +27,7 @@ use crate::io::zeroes::ScanBudget;
 use crate::lifecycle::provision::Provisioner;
 use crate::request::GuestError;
 use crate::rpc::{MetaPurpose, Purpose, Token};
+use proto::bugs::Bug;
 use proto::control::{JobBlocker, JobStatus, MetaRequest};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, EXTENT};
 use proto::message::{BlockState, BranchInfo, Request, Run};
@@ -359,7 +360,9 @@ impl Flatten {
         }
         let (views, include_head) = match self.step {
             Step::CheckingView(generation) => (std::iter::once(generation).collect(), false),
-            Step::CheckingAll if !cx.bugs.has(|b| b.detach_under_snapshot) => {
+            Step::CheckingAll
+                if !Bug::DetachUnderSnapshot.fires_if(|| !cx.attached.views.retained.is_empty()) =>
+            {
                 (cx.attached.views.retained.clone(), true)
             }
             _ => (Generations::new(), true),

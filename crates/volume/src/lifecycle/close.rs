@@ -9,6 +9,7 @@ use crate::io::flush::Flusher;
 use crate::io::window::WriteWindow;
 use crate::membership::failure_detector::chunks_in_doubt;
 use crate::rpc::{MetaPurpose, backoff};
+use proto::bugs::Bug;
 use proto::control::MetaRequest;
 use proto::{Span, Time};
 
@@ -98,7 +99,7 @@ impl Closer {
         }
         if cx.phase == Phase::Draining && drained && window.is_drained() {
             cx.flush_dirty |= !std::mem::replace(&mut self.flushing, true);
-            if cx.bugs.has(|b| b.close_unflushed) {
+            if Bug::CloseUnflushed.fires_if(|| !flusher.all_flushed(cx, window, window.last_seq())) {
                 flusher.assume_flushed(cx, window.version(window.last_seq()));
             }
             // The required drives cover both outcomes of an undecided change, so there is no need to wait for

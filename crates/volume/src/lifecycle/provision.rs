@@ -14,6 +14,7 @@ use crate::context::{Context, Phase};
 use crate::event::Effect;
 use crate::index::{DriveIx, Key, Table};
 use crate::rpc::{MetaPurpose, Purpose, backoff};
+use proto::bugs::Bug;
 use proto::control::MetaRequest;
 use proto::limits::RESPONSE_TIMEOUT;
 use proto::message::{BranchInfo, ChunkRecord, Request};
@@ -248,7 +249,7 @@ impl Provisioner {
         if self.committed_growth(cx).is_some() {
             let mut recorded = true;
             for drive in cx.peers.drives() {
-                let needed = cx.members.is_required(drive) && !cx.bugs.has(|b| b.grow_before_size_recorded);
+                let needed = cx.members.is_required(drive) && !Bug::GrowBeforeSizeRecorded.fires();
                 recorded &= !needed || self.ensure_size_recorded(cx, drive);
             }
             if recorded {

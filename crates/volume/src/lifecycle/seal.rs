@@ -20,6 +20,7 @@ use crate::index::OpId;
 use crate::io::flush::{Flusher, flushes_are_ignored};
 use crate::io::window::WriteWindow;
 use crate::rpc::MetaPurpose;
+use proto::bugs::Bug;
 use proto::control::MetaRequest;
 use proto::{BranchViews, CommitIndex, Generation, Span, Time};
 
@@ -227,7 +228,7 @@ impl Seal {
     /// Advances the seal until it must wait or needs the session's help.
     pub fn advance(&mut self, cx: &mut Context, window: &WriteWindow, flusher: &Flusher) -> Option<Action> {
         match self.step {
-            Step::Waiting(until) if cx.now >= until && cx.bugs.has(|b| b.seal_misses_write) => {
+            Step::Waiting(until) if cx.now >= until && Bug::SealMissesWrite.fires() => {
                 return Some(Action::Finish);
             }
             // Resync attempts continue during the wait, because they may be what removes the obstacle.
@@ -325,7 +326,7 @@ impl Seal {
     }
 
     pub fn check(&self, cx: &Context, window: &WriteWindow) {
-        let seeded = cx.bugs.has(|b| b.seal_misses_write);
+        let seeded = Bug::SealMissesWrite.is_enabled();
         let drained = window.is_drained_up_to(self.drained);
         assert!(seeded || drained, "a drained generation has a write in flight");
         let stopped = self.awaiting_group_since().is_some() || cx.phase == Phase::Closed;

@@ -5,6 +5,7 @@
 use super::peers::Peers;
 use crate::index::{DriveIx, Key, Slot, SlotSet};
 use crate::rpc::Token;
+use proto::bugs::Bug;
 use proto::control::ChunkChange;
 use proto::{ConfigNumber, Configuration, ConnectionNumber, Member, MemberState, ReplicaLocation, Time};
 use std::ops::{Index, IndexMut};
@@ -126,10 +127,12 @@ impl Chunk {
         self.replicas(self.in_sync).find(|replica| replica.drive == drive)
     }
 
-    /// The replicas that count towards `min_in_sync`. `count_proposed` is the seeded bug of that name.
-    pub fn counted(&self, count_proposed: bool) -> SlotSet {
-        let proposal = self.proposal.as_ref().filter(|_| count_proposed);
-        proposal.and_then(|proposal| proposal.sets.last().copied()).unwrap_or(self.intersection)
+    /// The replicas that count towards `min_in_sync`.
+    pub fn counted(&self) -> SlotSet {
+        let proposed = self.proposal.as_ref().and_then(|proposal| proposal.sets.last().copied());
+        proposed
+            .filter(|set| Bug::CountProposed.fires_if(|| *set != self.intersection))
+            .unwrap_or(self.intersection)
     }
 
     /// The number of distinct nodes that hold these replicas. Copies and witnesses are counted by node,

@@ -19,6 +19,7 @@ use crate::io::window::WriteWindow;
 use crate::recovery::fence::Recovery;
 use crate::recovery::resync::{AttemptId, Resync};
 use crate::rpc::{Call, Purpose, Token};
+use proto::bugs::Bug;
 use proto::control::ChangeCause;
 use proto::limits::{LEASE_EXPIRY_WAIT, RECONNECT_GRACE, RESPONSE_TIMEOUT, TIE_BREAK_AFTER};
 use proto::message::Request;
@@ -445,8 +446,8 @@ fn evidence(
     long_silent: bool,
 ) -> Evidence {
     let (suspect, others) = (&chunk[slot], chunk.intersection - SlotSet::of(slot));
-    if cx.bugs.has(|b| b.drop_without_evidence) {
-        return (!others.is_empty()).then(Vec::new);
+    if Bug::DropWithoutEvidence.fires_if(|| !others.is_empty()) {
+        return Some(Vec::new());
     }
     let accept_doubt = cx.is_recovering() && (cx.attached.loss_accepted || suspect.lost_durable);
     // An overdue replica is no witness, because the session itself may be the one that is cut off.

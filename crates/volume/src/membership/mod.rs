@@ -17,11 +17,11 @@ pub(crate) mod chunk;
 pub(crate) mod failure_detector;
 pub(crate) mod peers;
 
-use crate::bugs::Seeded;
 use crate::index::{DriveIx, Key, Slot, SlotSet, Table};
 use crate::rpc::{Token, backoff};
 use chunk::{Chunk, Proposal, Replica};
 use peers::Peers;
+use proto::bugs::Bug;
 use proto::control::{ChangeCause, ChunkChange};
 use proto::{ChunkIndex, Configuration, ConnectionNumber, DriveId, Member, MemberState, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -175,11 +175,11 @@ impl Membership {
     /// Derives the chunk's `required`, `intersection` and `fanout` sets from its configuration, its proposal
     /// and its resync target. The target is in `also_required` and `also_sent` once it has reached those
     /// stages.
-    pub fn recompute(&mut self, bugs: Seeded, chunk: ChunkIndex, also_required: SlotSet, also_sent: SlotSet) {
+    pub fn recompute(&mut self, chunk: ChunkIndex, also_required: SlotSet, also_sent: SlotSet) {
         let chunk = &mut self.chunks[chunk.get()];
         let proposed = chunk.proposal.as_ref().map_or(&[][..], |proposal| &proposal.sets);
         let union = match proposed.last() {
-            Some(&latest) if bugs.has(|b| b.forget_stale) => latest,
+            Some(&latest) if Bug::ForgetStale.fires_if(|| !latest.is_superset(chunk.in_sync)) => latest,
             _ => proposed.iter().fold(chunk.in_sync, |all, &set| all | set),
         };
         chunk.intersection = proposed.iter().fold(chunk.in_sync, |all, &set| all & set);
@@ -357,8 +357,8 @@ impl Membership {
     }
 
     /// Asserts the relations between the sets of each chunk.
-    pub fn check(&self, bugs: Seeded) {
-        let seeded = bugs.has(|b| b.forget_stale || b.take_error_as_unchanged);
+    pub fn check(&self) {
+        let seeded = Bug::ForgetStale.is_enabled() || Bug::TakeErrorAsUnchanged.is_enabled();
         for (index, Chunk { in_sync, required, intersection, fanout, .. }) in self.iter() {
             assert!(seeded || required.is_superset(*in_sync), "{index}: an in-sync replica is not required");
             assert!(in_sync.is_superset(*intersection), "{index}: the intersection exceeds the in-sync set");

@@ -13,6 +13,7 @@ use crate::index::{DriveIx, SlotSet, Table};
 use crate::membership::chunk::Replica;
 use crate::membership::failure_detector::chunks_in_doubt;
 use crate::rpc::{MetaPurpose, Purpose, backoff};
+use proto::bugs::Bug;
 use proto::control::MetaRequest;
 use proto::message::{FenceReport, ReportedRun, Request};
 use proto::{ChunkIndex, Refusal, Set, Span, Time};
@@ -155,7 +156,7 @@ impl Recovery {
             chunk.select(chunk.required, |other| self.reported_sound(other.drive) && !other.deficient);
         self.report(replica.drive).is_some_and(|report| report.in_doubt)
             && chunk.node_count(sound) > u32::from(cx.attached.settings.copies) / 2
-            && !cx.bugs.has(|b| b.trust_flushes_in_doubt)
+            && !Bug::TrustFlushesInDoubt.fires()
     }
 
     /// Discards all reports and returns to fencing. Returns false if there was no progress to discard.

@@ -20,6 +20,7 @@ use crate::index::{DriveIx, Slot, SlotSet, Table};
 use crate::io::reads::{ReadData, covers};
 use crate::io::window::{NewWrite, WriteWindow};
 use crate::rpc::Purpose;
+use proto::bugs::Bug;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::{BlockState, Request, View};
 use proto::record::Checksum;
@@ -115,8 +116,10 @@ impl Reconciler {
                 let Some(slot) = chunk.slot_of(drive).filter(|&s| chunk.required.contains(s)) else {
                     continue;
                 };
-                let seeded = cx.bugs.has(|b| b.reconcile_into_new);
-                let generation = if seeded { cx.generation } else { run.generation.max(oldest) };
+                let mut generation = run.generation.max(oldest);
+                if Bug::ReconcileIntoNew.fires_if(|| generation != cx.generation) {
+                    generation = cx.generation;
+                }
                 for extent in run.first..run.first + run.count {
                     let key = ExtentKey { generation, chunk: run.chunk, extent };
                     let newest = plan.versions.entry((key, slot)).or_default();
@@ -199,11 +202,12 @@ impl Reconciler {
     fn read_next(&mut self, cx: &mut Context, window: &mut WriteWindow, key: ExtentKey, reading: Reading) {
         let chunk = &cx.members[key.chunk];
         let version = |slot| self.reported_version(key, slot);
-        let candidates = chunk.replicas(chunk.required - reading.tried);
-        let source = if cx.bugs.has(|b| b.reconcile_lowest) {
-            candidates.min_by_key(|replica| version(replica.slot))
+        let candidates = || chunk.replicas(chunk.required - reading.tried);
+        let versions = || candidates().map(|replica| version(replica.slot));
+        let source = if Bug::ReconcileLowest.fires_if(|| versions().min() != versions().max()) {
+            candidates().min_by_key(|replica| version(replica.slot))
         } else {
-            candidates.max_by_key(|replica| {
+            candidates().max_by_key(|replica| {
                 let (current, sound) =
                     (!self.may_be_outdated(cx, key, replica.slot), !cx.peers[replica.drive].in_doubt);
                 (current, sound, version(replica.slot), !cx.peers.is_uncompared(replica))
@@ -278,7 +282,7 @@ impl Reconciler {
             if only_for_bad_blocks && !block.bad {
                 continue;
             }
-            let takes_older = key.generation == self.oldest || cx.bugs.has(|b| b.reconcile_into_new);
+            let takes_older = key.generation == self.oldest || Bug::ReconcileIntoNew.is_enabled();
             let in_this_generation =
                 if takes_older { run.generation > self.sealed } else { run.generation == key.generation };
             if in_this_generation {

@@ -26,6 +26,7 @@ use crate::membership::Change;
 use crate::membership::chunk::Replica;
 use crate::membership::failure_detector::FailureDetector;
 use crate::rpc::{Purpose, Token};
+use proto::bugs::Bug;
 use proto::control::ChangeCause;
 use proto::message::{self, ChunkRecord, Request};
 use proto::{ChunkIndex, ConfigNumber, MemberState, ProcessNumber, Refusal, ReplicaLocation, Span, Time};
@@ -188,9 +189,9 @@ impl Resync {
     }
 
     /// The chunk's target as two sets: the first holds it if it is required, the second if it is sent writes.
-    pub fn target_sets(&self, cx: &Context, chunk: ChunkIndex) -> (SlotSet, SlotSet) {
+    pub fn target_sets(&self, chunk: ChunkIndex) -> (SlotSet, SlotSet) {
         let from = |step| self.attempt(chunk).iter().filter(|a| a.step >= step).map(|a| a.target).collect();
-        let required = if cx.bugs.has(|b| b.promote_early) { SlotSet::EMPTY } else { from(Step::Copied) };
+        let required = if Bug::PromoteEarly.is_enabled() { SlotSet::EMPTY } else { from(Step::Copied) };
         (required, from(Step::Ready))
     }
 
@@ -210,7 +211,7 @@ impl Resync {
             Step::Begun | Step::Copying => {
                 return (cx.now.since(attempt.last_message) > TARGET_TIMEOUT).then_some(Action::Fail(id));
             }
-            Step::Ready if attempt.source_is_current(window) || cx.bugs.has(|b| b.list_early) => {
+            Step::Ready if attempt.source_is_current(window) || Bug::ListEarly.fires() => {
                 (attempt.step, attempt.last_message) = (Step::Copying, cx.now);
                 cx.call_replica(chunk, target, Purpose::Copy(id), Request::ResyncFetch { number: id.number });
                 false
@@ -218,7 +219,7 @@ impl Resync {
             Step::Ready => {
                 return is_starved(cx, window, chunk, attempt.source_drive(cx)).then_some(Action::Abort);
             }
-            Step::Copied if cx.bugs.has(|b| b.promote_early) => true,
+            Step::Copied if Bug::PromoteEarly.fires() => true,
             Step::Copied => {
                 if window.live(chunk).all(|(_, write)| !write.done || write.acked.contains(target)) {
                     (attempt.step, attempt.flush_up_to) = (Step::Flushing, window.last_seq());
@@ -228,7 +229,7 @@ impl Resync {
             }
             Step::Flushing => {
                 cx.peers.is_reachable(drive)
-                    && (!attempt.awaits_flush() || cx.bugs.has(|b| b.flush_misses_target))
+                    && (!attempt.awaits_flush() || Bug::FlushMissesTarget.fires())
                     && attempt.others_have_flushed(cx, window, flusher)
                     && cx.holds_lease(drive, leases)
                     && provisioner.ensure_size_recorded(cx, drive)
@@ -441,17 +442,11 @@ impl Resync {
     }
 
     /// Handles the end of the target's copy. Returns the chunk if its target is now required.
-    pub fn copied(
-        &mut self,
-        cx: &Context,
-        window: &mut WriteWindow,
-        number: u64,
-        bytes_moved: u64,
-    ) -> Option<ChunkIndex> {
+    pub fn copied(&mut self, window: &mut WriteWindow, number: u64, bytes_moved: u64) -> Option<ChunkIndex> {
         let attempt = self.by_number(number).filter(|attempt| attempt.step == Step::Copying)?;
         (attempt.step, attempt.bytes_moved, attempt.bytes_left) = (Step::Copied, bytes_moved, Some(0));
         let chunk = attempt.id.chunk;
-        if !cx.bugs.has(|b| b.promote_early) {
+        if !Bug::PromoteEarly.is_enabled() {
             window.acknowledge_copied(chunk, attempt.target, attempt.first_seq);
         }
         self.bad_block_failures.remove(&chunk);
@@ -461,7 +456,7 @@ impl Resync {
     /// Declares the flushes that promotions wait for.
     pub fn demand_flushes(&self, cx: &Context, window: &WriteWindow, flusher: &mut Flusher) {
         for attempt in self.attempts().filter(|attempt| attempt.step == Step::Flushing) {
-            if attempt.awaits_flush() && !cx.bugs.has(|b| b.flush_misses_target) {
+            if attempt.awaits_flush() && !Bug::FlushMissesTarget.fires() {
                 flusher.force(attempt.target_drive(cx), attempt.flush_up_to);
             }
             flusher.demand(window, attempt.other_drives(cx), attempt.flush_up_to);
@@ -488,7 +483,7 @@ impl Resync {
 
     /// Ends the chunk's attempt unless its promotion has been proposed. Returns true if it ended.
     pub fn abort(&mut self, cx: &mut Context, chunk: ChunkIndex) -> bool {
-        let abortable = |a: &Attempt| a.step < Step::Proposed || cx.bugs.has(|b| b.take_error_as_unchanged);
+        let abortable = |a: &Attempt| a.step < Step::Proposed || Bug::TakeErrorAsUnchanged.is_enabled();
         if !self.attempt(chunk).is_some_and(abortable) {
             return false;
         }

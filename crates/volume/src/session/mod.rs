@@ -140,12 +140,6 @@ impl Session {
         self.cx.keys.is_locked() && self.jobs.has_job()
     }
 
-    /// Enables seeded bugs.
-    #[cfg(feature = "bugs")]
-    pub fn set_bugs(&mut self, bugs: crate::Bugs) {
-        self.cx.bugs = crate::bugs::Seeded::new(bugs);
-    }
-
     /// Processes one event. The caller must drain the effects with [`poll`](Self::poll) afterwards.
     ///
     /// # Panics

@@ -164,7 +164,7 @@ impl Session {
     pub(super) fn deliver(&mut self, fetch: Option<Fetch>) {
         let Some(Fetch { op: id, kind, mut parts, .. }) = fetch else { return };
         match kind {
-            FetchKind::Guest => self.requests.read_arrived(&self.cx, id, OpKind::Read(parts)),
+            FetchKind::Guest => self.requests.read_arrived(id, OpKind::Read(parts)),
             FetchKind::Edge(_)
                 if self.requests[id].owner == Owner::Shrink
                     && !self.jobs.shrink().is_some_and(|shrink| shrink.tail_read(&parts[0])) =>
@@ -238,7 +238,7 @@ impl Session {
             Inherited::Map(id, runs) => match self.requests[id].kind {
                 OpKind::Zero if zeroes::has_data(&runs) => self.send_op(id),
                 OpKind::Zero => self.requests.found_zero(id, self.window.last_done()),
-                _ => self.requests.read_arrived(&self.cx, id, OpKind::Map(runs)),
+                _ => self.requests.read_arrived(id, OpKind::Map(runs)),
             },
             Inherited::Scan(tag, runs) => {
                 self.cx.dirty = true;

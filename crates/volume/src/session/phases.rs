@@ -8,6 +8,7 @@ use crate::lifecycle::seal;
 use crate::recovery::fence::DoubtOutcome;
 use crate::recovery::reconcile::Reconciler;
 use proto::Version;
+use proto::bugs::Bug;
 
 impl Session {
     /// Advances recovery or the close through as many phases as possible.
@@ -25,7 +26,7 @@ impl Session {
                     recovery.set_out_of_space(false);
                     // Otherwise a power loss could bring back data that a guest has already seen replaced.
                     let must_flush = self.reconciler.rewritten() > 0 || self.reconciler.is_sealing();
-                    let flush = must_flush && !cx.bugs.has(|b| b.serve_before_flush);
+                    let flush = must_flush && !Bug::ServeBeforeFlush.fires();
                     cx.flush_dirty |= flush;
                     cx.enter(if flush { Phase::Flushing } else { Phase::EndingDoubt });
                 }
@@ -107,7 +108,7 @@ impl Session {
     /// No attempt may continue across a change of generation, because it would copy blocks into the wrong
     /// one.
     fn abort_attempts_for_seal(&mut self) {
-        self.abort_attempts(|cx, _| !cx.bugs.has(|b| b.seal_leaves_attempt));
+        self.abort_attempts(|_, _| !Bug::SealLeavesAttempt.fires());
     }
 
     fn send_resumed_writes(&mut self) {

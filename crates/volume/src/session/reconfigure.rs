@@ -12,6 +12,7 @@ use crate::membership::failure_detector::abandon_call;
 use crate::membership::{Change, METAD_BATCH};
 use crate::recovery::resync::{Action, Attempt, AttemptId, Step, end_doubt_if_resynced};
 use crate::rpc::{MetaPurpose, Token};
+use proto::bugs::Bug;
 use proto::control::{ChangeCause, MetaRequest, MetaResponse, SessionSettings};
 use proto::{ChunkIndex, Configuration, Refusal};
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,8 +73,8 @@ impl Session {
 
     /// Derives the chunk's replica sets again, and applies them to the writes in flight.
     pub(super) fn recompute(&mut self, chunk: ChunkIndex) {
-        let (also_required, also_sent) = self.resync.target_sets(&self.cx, chunk);
-        self.cx.members.recompute(self.cx.bugs, chunk, also_required, also_sent);
+        let (also_required, also_sent) = self.resync.target_sets(chunk);
+        self.cx.members.recompute(chunk, also_required, also_sent);
         self.settle_chunk(chunk);
     }
 
@@ -115,8 +116,7 @@ impl Session {
     /// Schedules a retry for each proposal that this request has left undecided.
     pub(super) fn proposal_request_ended(&mut self, chunks: Vec<ChunkIndex>, token: Token) {
         for chunk in chunks {
-            if self.cx.members.retry_proposal(self.cx.now, chunk, token)
-                && self.cx.bugs.has(|b| b.take_error_as_unchanged)
+            if self.cx.members.retry_proposal(self.cx.now, chunk, token) && Bug::TakeErrorAsUnchanged.fires()
             {
                 self.cx.members.forget_proposal(chunk);
                 self.abort_attempt(chunk);
@@ -223,7 +223,7 @@ impl Session {
                 None => {}
             }
         }
-        if !self.seal.blocks_resync() || self.cx.bugs.has(|b| b.seal_leaves_attempt) {
+        if !self.seal.blocks_resync() || Bug::SealLeavesAttempt.is_enabled() {
             self.heal_degraded_chunks();
         }
         self.resync.measure_rate(self.cx.now);

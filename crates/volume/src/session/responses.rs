@@ -68,7 +68,7 @@ impl Session {
             }
             Reply::ResyncFetched { number, bytes_moved } => {
                 cx.rpc.take(token);
-                if let Some(chunk) = self.resync.copied(cx, &mut self.window, number, bytes_moved) {
+                if let Some(chunk) = self.resync.copied(&mut self.window, number, bytes_moved) {
                     self.recompute(chunk);
                 }
             }

@@ -262,7 +262,7 @@ impl Session {
     pub fn check(&self) {
         let cx = &self.cx;
         self.window.check(cx);
-        cx.members.check(cx.bugs);
+        cx.members.check();
         self.seal.check(cx, &self.window);
         if let Some(parents) = &self.parents {
             parents.check(&self.reads, &self.requests);

@@ -8,6 +8,7 @@ use crate::io::op::Output;
 use crate::io::window::{Refused, Settled};
 use crate::recovery::resync::Step;
 use crate::request::GuestError;
+use proto::bugs::Bug;
 use proto::message::Ack;
 use proto::{ChunkIndex, NodeId, Refusal, Span, Version};
 
@@ -28,7 +29,7 @@ impl Session {
         let Some((_, slot)) = self.window.awaited(&self.cx, drive, ack.version) else { return };
         let seq = ack.version.seq;
         let write = self.window.acknowledge(seq, slot);
-        let latency = if self.cx.bugs.has(|b| b.blame_drive_for_network) {
+        let latency = if Bug::BlameDriveForNetwork.fires() {
             self.cx.now.since(write.sent_at)
         } else {
             Span::micros(ack.service_micros.into())
@@ -109,7 +110,7 @@ impl Session {
             Refusal::DriveNotConfirmed => self.cx.peers.set_serving(self.cx.now, drive, false),
             Refusal::NoSpace if is_target => self.target_missed_write(chunk, Some(slot)),
             _ if !required => self.target_missed_write(chunk, Some(slot)),
-            Refusal::NoSpace if self.cx.bugs.has(|b| b.full_replica_stays_in_sync) => {
+            Refusal::NoSpace if Bug::FullReplicaStaysInSync.fires() => {
                 self.window.acknowledge(version.seq, slot);
                 self.settle(version.seq);
             }

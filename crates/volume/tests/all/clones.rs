@@ -5,6 +5,7 @@
 
 use crate::world;
 use proptest::prelude::*;
+use proto::bugs::{Bug, Switches};
 use proto::control::SessionKind;
 use proto::message::BlockState;
 use proto::*;
@@ -357,11 +358,10 @@ proptest! {
     }
 }
 
-#[cfg(feature = "bugs")]
 #[test]
 fn seeded_bug_that_reads_the_parents_head_is_detected() {
     let mut world = World::new(1, 4, Metad::with_chunks(1));
-    world.bugs = Bugs { parent_head: true, ..Bugs::default() };
+    let _switches = Switches::enable(Bug::ParentHead);
     let mut f = Ancestors::new(&mut Rng::seeded(1), 24, &[CHUNK], &[], 4);
     f.contents[0].insert((0, 1), 11);
     world.set_ancestors(f);

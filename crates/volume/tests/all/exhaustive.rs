@@ -7,6 +7,7 @@
 //! identified by a hash of their components' `Debug` output.
 
 use crate::world;
+use proto::bugs::{Bug, Switches};
 use proto::collections::Set;
 use proto::control::SessionKind;
 use proto::*;
@@ -44,7 +45,6 @@ struct Scope {
     scripts: Scripts,
     /// The possible faults, as (fault, node). At most one occurs in a run.
     faults: &'static [(Fault, u32)],
-    bugs: Bugs,
 }
 
 impl Scope {
@@ -87,9 +87,8 @@ const METAD: usize = 5;
 const GUEST: usize = 6;
 
 impl State {
-    fn new(scope: &Scope) -> State {
+    fn new() -> State {
         let mut world = World::new(1, 3, Metad::with_chunks(1));
-        world.bugs = scope.bugs;
         world.start_guest(1);
         State { world, input_hashes: [0; 7], submitted: [0; 2], faults: 0 }
     }
@@ -323,7 +322,7 @@ fn inject_fault(world: &mut World, fault: Fault, n: NodeId) {
 /// violation.
 fn search(scope: &Scope) -> Result<[usize; 2], String> {
     let (mut seen_inputs, mut seen, mut last) = (Set::default(), Set::default(), 0);
-    let mut open = vec![State::new(scope)];
+    let mut open = vec![State::new()];
     while let Some(state) = open.pop() {
         let moves = state.moves(scope);
         for &m in &moves {
@@ -348,7 +347,7 @@ const POWER: &[(Fault, u32)] = &[(Fault::Power, 1), (Fault::Power, 2)];
 /// Asserts that the search finds no violation and visits at least `min_states` states. The minimum detects changes
 /// that accidentally shrink the search.
 fn assert_no_violation(scripts: Scripts, faults: &'static [(Fault, u32)], min_states: usize) {
-    let found = search(&Scope { scripts, faults, bugs: Bugs::default() });
+    let found = search(&Scope { scripts, faults });
     let [states, last] = found.unwrap_or_else(|e| panic!("{e}"));
     println!("{scripts:?} {faults:?}: {states} states, {last} of them terminal");
     assert!(states >= min_states, "the search visited only {states} states");
@@ -387,16 +386,11 @@ fn power_loss_during_a_write_and_a_flush() {
 }
 
 /// Shows that the search is able to detect bugs.
-#[cfg(feature = "bugs")]
 #[test]
 fn seeded_bugs_are_found() {
-    let none = Bugs::default();
-    for bugs in [
-        Bugs { forget_stale: true, ..none },
-        Bugs { read_unacknowledged: true, ..none },
-        Bugs { no_range_lock: true, ..none },
-    ] {
-        let found = search(&Scope { scripts: WRITE_AND_READ, faults: POWER, bugs });
-        assert!(found.is_err(), "{bugs:?} was not detected");
+    for bug in [Bug::ForgetStale, Bug::ReadUnacknowledged, Bug::NoRangeLock] {
+        let _switches = Switches::enable(bug);
+        let found = search(&Scope { scripts: WRITE_AND_READ, faults: POWER });
+        assert!(found.is_err(), "{bug:?} was not detected");
     }
 }

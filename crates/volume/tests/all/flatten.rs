@@ -4,6 +4,7 @@
 
 use crate::world;
 use proptest::prelude::*;
+use proto::bugs::{Bug, Switches};
 use proto::control::{JobAssignment, JobBlocker, JobWork, SessionKind};
 use proto::*;
 use std::collections::BTreeMap;
@@ -285,12 +286,11 @@ proptest! {
     }
 }
 
-#[cfg(feature = "bugs")]
 #[test]
 #[should_panic(expected = "the clone was detached")]
 fn seeded_bug_that_detaches_under_a_snapshot_is_detected() {
     let mut world = World::new(1, 4, Metad::with_chunks(1));
-    world.bugs = Bugs { detach_under_snapshot: true, ..Bugs::default() };
+    let _switches = Switches::enable(Bug::DetachUnderSnapshot);
     let mut ancestors = Ancestors::new(&mut Rng::seeded(1), 24, &[CHUNK], &[], 4);
     ancestors.contents[0].insert((0, 5), 55);
     world.set_ancestors(ancestors);

@@ -7,6 +7,7 @@
 
 use crate::world;
 use proptest::prelude::*;
+use proto::bugs::{Bug, Switches};
 use proto::control::SessionKind;
 use proto::*;
 use volume::*;
@@ -221,10 +222,9 @@ fn maybe_make_clone(world: &mut World, seed: u64) {
 }
 
 /// Runs `steps` random steps, lets the world settle, and returns it, or the first violation.
-fn walk(seed: u64, steps: usize, faults: u64, bugs: Bugs) -> Result<World, String> {
+fn walk(seed: u64, steps: usize, faults: u64) -> Result<World, String> {
     let mut world = new_world(seed);
     maybe_make_clone(&mut world, seed);
-    world.bugs = bugs;
     world.history.zeroed = (CHUNK_BLOCKS - 64..CHUNK_BLOCKS).collect();
     world.attach(NodeId(1), SessionKind::Guest);
     for i in 0..steps {
@@ -315,7 +315,7 @@ proptest! {
 
     #[test]
     fn random_walks_preserve_all_invariants(seed in any::<u64>(), faults in 0u64..60) {
-        if let Err(e) = walk(seed, 2500, faults, Bugs::default()) {
+        if let Err(e) = walk(seed, 2500, faults) {
             prop_assert!(false, "seed {seed} faults {faults}: {e}");
         }
     }
@@ -331,7 +331,7 @@ fn env_number(name: &str, default: u64) -> u64 {
 #[ignore = "run manually"]
 fn replay_walk() {
     let steps = usize::try_from(env_number("STEPS", 2500)).unwrap();
-    let r = walk(env_number("SEED", 0), steps, env_number("FAULTS", 20), Bugs::default());
+    let r = walk(env_number("SEED", 0), steps, env_number("FAULTS", 20));
     println!("{:?}", r.map(|world| world.history.completed));
 }
 
@@ -342,7 +342,7 @@ fn many_walks() {
     let (n, from) = (env_number("WALKS", 200), env_number("FROM", 0));
     let (mut done, mut promoted, mut epochs, mut reconciled, mut sealed) = (0, 0, 0, 0, 0);
     for seed in from..from + n {
-        let r = std::panic::catch_unwind(|| walk(seed, 3000, 10 + seed % 60, Bugs::default()));
+        let r = std::panic::catch_unwind(|| walk(seed, 3000, 10 + seed % 60));
         let world =
             r.unwrap_or_else(|_| panic!("seed {seed}")).unwrap_or_else(|e| panic!("seed {seed}: {e}"));
         done += world.history.completed;
@@ -357,54 +357,32 @@ fn many_walks() {
     );
 }
 
-/// Shows that the walks detect each seeded bug.
-#[cfg(feature = "bugs")]
-mod seeded_bugs {
-    use super::*;
-
-    /// Returns the first seed whose walk fails with `bugs` enabled.
-    fn first_failing_seed(name: &str, bugs: Bugs) -> Option<u64> {
-        let walks = env_number("WALKS", 400);
-        (0..walks).find(|&seed| {
-            let r = std::panic::catch_unwind(|| walk(seed, 3000, 10 + seed % 60, bugs));
-            match r {
-                Ok(Ok(_)) => false,
-                Ok(Err(e)) => {
-                    println!("{name}: seed {seed}: {e}");
-                    true
-                }
-                Err(_) => {
-                    println!("{name}: seed {seed}: an assertion failed");
-                    true
-                }
-            }
-        })
+/// Shows that the walks detect the seeded bugs that concern a session alone.
+#[test]
+#[ignore = "slow: takes minutes"]
+fn seeded_bugs_are_found() {
+    let fails =
+        |seed: u64| !matches!(std::panic::catch_unwind(|| walk(seed, 3000, 10 + seed % 60)), Ok(Ok(_)));
+    for bug in [
+        Bug::ForgetStale,
+        Bug::PromoteEarly,
+        Bug::TakeErrorAsUnchanged,
+        Bug::DropWithoutEvidence,
+        Bug::ListEarly,
+        Bug::FlushMissesTarget,
+        Bug::ReconcileLowest,
+        Bug::ServeBeforeFlush,
+        Bug::ReadUnacknowledged,
+        Bug::NoRangeLock,
+        Bug::NoLeaseCheck,
+        Bug::SealMissesWrite,
+        Bug::ReconcileIntoNew,
+        Bug::SealLeavesAttempt,
+        Bug::ParentHead,
+    ] {
+        let switches = Switches::enable(bug);
+        let found = (0..env_number("WALKS", 400)).any(fails);
+        assert!(switches.take_reached().contains(bug), "{bug:?} was never reached");
+        assert!(found, "{bug:?} was reached but not detected");
     }
-
-    macro_rules! bugs {
-        ($($name:ident),*) => {
-            $(#[test]
-            #[ignore = "slow: takes minutes"]
-            fn $name() {
-                assert!(first_failing_seed(stringify!($name), Bugs { $name: true, ..Bugs::default() }).is_some());
-            })*
-        };
-    }
-    bugs!(
-        forget_stale,
-        promote_early,
-        take_error_as_unchanged,
-        drop_without_evidence,
-        list_early,
-        flush_misses_target,
-        reconcile_lowest,
-        serve_before_flush,
-        read_unacknowledged,
-        no_range_lock,
-        no_lease_check,
-        seal_misses_write,
-        reconcile_into_new,
-        seal_leaves_attempt,
-        parent_head
-    );
 }

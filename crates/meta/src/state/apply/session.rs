@@ -16,6 +16,7 @@ use crate::state::changelog::Change;
 use crate::state::event::EventKind;
 use crate::state::model::{Phase, Session};
 use crate::state::rows::Key;
+use proto::bugs::Bug;
 use proto::control::{
     Attached, ChangeCause, ChunkChange, Corruption, MetaRefusal, MetaResponse, SessionKind, SessionSettings,
     VolumeRef,
@@ -311,7 +312,7 @@ impl MetaState {
         clean: bool,
     ) -> MetaResponse {
         let Some(row) = self.branches.get_mut(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
-        if row.epoch != epoch && !self.bugs.detach_old_epoch {
+        if row.epoch != epoch && !Bug::DetachOldEpoch.fires() {
             return refused(MetaRefusal::OldEpoch { epoch: row.epoch });
         }
         if row.session.is_none() {
@@ -389,7 +390,7 @@ impl MetaState {
         let current = row.epoch == epoch && row.session.is_some();
         let mut decided: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
         let mut tally = Tally::default();
-        if current || self.bugs.apply_old_epoch {
+        if current || Bug::ApplyOldEpoch.fires() {
             for change in changes {
                 let Some(old) = self.configuration(branch, change.chunk) else { continue };
                 if decided.contains_key(&change.chunk) || !self.is_acceptable(&old, change, copies) {
@@ -409,7 +410,8 @@ impl MetaState {
     /// are down, and its transitions are allowed.
     fn is_acceptable(&self, old: &Configuration, change: &ChunkChange, copies: u8) -> bool {
         let numbered = old.number > ConfigNumber(0)
-            && (change.from == old.number || (self.bugs.apply_old_configuration && change.from < old.number));
+            && (change.from == old.number
+                || (change.from < old.number && Bug::ApplyOldConfiguration.fires()));
         let proven = change.only_if_down.iter().all(|d| self.drive_down(*d));
         numbered && proven && is_allowed_transition(old, change, copies)
     }

@@ -8,6 +8,7 @@ use crate::common::*;
 use meta::Op;
 use meta::command::PlaceItem;
 use proto::MemberState::{InSync, Leaving, Stale};
+use proto::bugs::{Bug, Switches};
 use proto::control::{ChangeCause, ChunkChange, MetaRefusal, MetaResponse, SessionKind};
 use proto::limits::EPOCH_COUNTER_MAX;
 use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, Epoch, Incarnation, NodeId};
@@ -345,7 +346,6 @@ fn a_stale_member_can_be_pruned_while_another_is_in_sync() {
 }
 
 /// Checks that the bugs seeded for the simulator really disable the rules that they are named after.
-#[cfg(feature = "bugs")]
 #[test]
 fn seeded_bugs_disable_their_rule() {
     for (old_configuration, old_epoch) in [(true, false), (false, true)] {
@@ -360,12 +360,8 @@ fn seeded_bugs_disable_their_rule() {
         }
         let before = world.config(branch, 0);
         assert_eq!(world.propose(branch, epoch, vec![drop3.clone()]), before, "the rule holds");
-        let bugs = meta::Bugs {
-            apply_old_configuration: old_configuration,
-            apply_old_epoch: old_epoch,
-            ..meta::Bugs::default()
-        };
-        world.state.set_bugs(bugs);
+        let _switches =
+            Switches::enable(if old_epoch { Bug::ApplyOldEpoch } else { Bug::ApplyOldConfiguration });
         let after = world.propose(branch, epoch, vec![drop3]);
         assert_eq!(states(&after), vec![InSync, InSync, Stale], "the seeded bug lets the change through");
     }

@@ -13,8 +13,8 @@
 //! - Grants are not persisted. Leases granted by an earlier process of this node are assumed to last until
 //!   `LEASE_EXPIRY_WAIT` after this process started.
 
-use crate::bugs::SeededBugs;
 use crate::status::LeaseStatus;
+use proto::bugs::Bug;
 use proto::limits::LEASE_EXPIRY_WAIT;
 use proto::{BranchId, Epoch, Map, NodeId, ProcessNumber, Time};
 use std::collections::BTreeMap;
@@ -37,7 +37,6 @@ struct Grantee {
 #[derive(Debug)]
 pub(crate) struct Granter {
     started: Time,
-    bugs: SeededBugs,
     grantees: BTreeMap<NodeId, Grantee>,
     /// The newest epoch of each branch, from fences and from the records on the local drives.
     known: Map<BranchId, Epoch>,
@@ -64,12 +63,8 @@ pub(crate) struct Fence {
 }
 
 impl Granter {
-    pub fn new(started: Time, bugs: SeededBugs) -> Granter {
-        Granter { started, bugs, grantees: BTreeMap::new(), known: Map::default() }
-    }
-    #[cfg(any(feature = "bugs", test))]
-    pub fn set_bugs(&mut self, bugs: SeededBugs) {
-        self.bugs = bugs;
+    pub fn new(started: Time) -> Granter {
+        Granter { started, grantees: BTreeMap::new(), known: Map::default() }
     }
     /// Returns the newest known epoch of `branch`, or zero if there is none.
     pub fn known(&self, branch: BranchId) -> Epoch {
@@ -128,21 +123,21 @@ impl Granter {
     /// Returns the earliest time at which the fence may be passed to the store. The wait gets shorter if a
     /// lease is returned early.
     pub fn clear_at(&self, now: Time, fence: Fence) -> Time {
-        if self.bugs.has(|b| b.fence_before_lease) {
-            return now;
-        }
         let leases = self
             .conflicting_leases(now, fence)
             .map(|(_, c)| c.granted_at + LEASE_EXPIRY_WAIT)
             .max()
             .unwrap_or(now);
         let held_elsewhere = fence.stored.is_some_and(|(e, node)| e < fence.epoch && node != fence.holder);
-        let restart_grace = if held_elsewhere && !self.bugs.has(|b| b.lease_through_restart) {
+        let restart_grace = if held_elsewhere
+            && !Bug::LeaseThroughRestart.fires_if(|| self.started + LEASE_EXPIRY_WAIT > leases)
+        {
             self.started + LEASE_EXPIRY_WAIT
         } else {
             now
         };
-        leases.max(restart_grace)
+        let clear_at = leases.max(restart_grace);
+        if Bug::FenceBeforeLease.fires_if(|| clear_at > now) { now } else { clear_at }
     }
     /// Returns the unexpired leases as (holder, branch, epoch, time of the last grant).
     pub fn active(&self, now: Time) -> impl Iterator<Item = LeaseStatus> + '_ {
@@ -162,13 +157,13 @@ impl Granter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bugs::Bugs;
     use proto::Span;
+    use proto::bugs::Switches;
 
     const BRANCH: BranchId = BranchId(7);
     const LATE: Time = Time(10_000_000_000);
     fn new_granter() -> Granter {
-        let mut granter = Granter::new(Time::ZERO, SeededBugs::default());
+        let mut granter = Granter::new(Time::ZERO);
         granter.record_epoch(BRANCH, Epoch(1));
         granter
     }
@@ -199,7 +194,7 @@ mod tests {
 
     #[test]
     fn unknown_epoch_is_neither_granted_nor_refused() {
-        let mut granter = Granter::new(Time::ZERO, SeededBugs::default());
+        let mut granter = Granter::new(Time::ZERO);
         let unknown = NotGranted { refused: vec![], unknown: vec![BRANCH] };
         assert_eq!(request(&mut granter, LATE, 2), unknown, "no drive is mounted yet");
         granter.record_epoch(BRANCH, Epoch(1));
@@ -256,9 +251,10 @@ mod tests {
         let early = Time::ZERO + Span::millis(100);
         let mut granter = new_granter();
         request(&mut granter, early, 1);
-        granter.set_bugs(SeededBugs::new(Bugs { fence_before_lease: true, ..Bugs::default() }));
+        let switches = Switches::enable(Bug::FenceBeforeLease);
         assert_eq!(granter.clear_at(early, fence(2, 2)), early);
-        granter.set_bugs(SeededBugs::new(Bugs { lease_through_restart: true, ..Bugs::default() }));
+        drop(switches);
+        let _switches = Switches::enable(Bug::LeaseThroughRestart);
         assert_eq!(granter.clear_at(early, fence(2, 2)), early + LEASE_EXPIRY_WAIT);
         assert_eq!(granter.clear_at(early, Fence { branch: BranchId(8), ..fence(2, 2) }), early);
     }

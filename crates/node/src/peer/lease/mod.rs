@@ -13,7 +13,6 @@ mod holder;
 pub(crate) use granter::{Fence, NotGranted};
 
 use super::Links;
-use crate::bugs::SeededBugs;
 use crate::metad::MetadClient;
 use crate::status::LeaseStatus;
 use granter::Granter;
@@ -42,13 +41,8 @@ pub(crate) struct Leases {
 
 impl Leases {
     pub fn new(me: NodeId, now: Time) -> Leases {
-        let granter = Granter::new(now, SeededBugs::default());
+        let granter = Granter::new(now);
         Leases { me, granter, holder: Holder::default(), held_fences: Vec::new() }
-    }
-
-    #[cfg(feature = "bugs")]
-    pub fn set_bugs(&mut self, bugs: SeededBugs) {
-        self.granter.set_bugs(bugs);
     }
 
     /// Returns the time of the next renewal or of the next fence to be released.

@@ -1,7 +1,7 @@
 //! Tests of dialling, timeouts and the choice of the newest connection.
 
 use super::*;
-use crate::bugs::Bugs;
+use proto::bugs::Switches;
 use proto::deframer::Deframer;
 use proto::{ClusterId, ShardId};
 
@@ -15,7 +15,7 @@ fn node(n: u32) -> NodeSummary {
     NodeSummary { node: NodeId(n), name: String::new(), address: format!("a{n}"), up: true }
 }
 fn new_links() -> (Links, VecDeque<Effect>) {
-    let mut links = Links::new(identity(1), SeededBugs::default());
+    let mut links = Links::new(identity(1));
 
     links.set_nodes(T0, &[node(1), node(2)]);
     (links, VecDeque::new())
@@ -191,8 +191,8 @@ fn only_the_newest_connection_of_a_peer_is_accepted() {
 
 #[test]
 fn seeded_bug_keeps_old_connections() {
-    let mut links =
-        Links::new(identity(1), SeededBugs::new(Bugs { old_connection: true, ..Bugs::default() }));
+    let _switches = Switches::enable(Bug::OldConnection);
+    let mut links = Links::new(identity(1));
     assert_eq!(accept(&mut links, 100, 3, 10), Ok(None));
     assert_eq!(accept(&mut links, 101, 3, 11), Ok(None));
     assert!(links.links.get(&LinkId(100)).is_some_and(Link::is_up));

@@ -117,8 +117,6 @@ pub struct World {
     pub history: History,
     /// The number of connections made so far.
     pub connections: u64,
-    /// The seeded bugs to enable in sessions that are attached from now on.
-    pub bugs: Bugs,
     /// Selects the metad requests that stay queued until the test handles them.
     pub withhold: fn(&control::MetaRequest) -> bool,
     /// Requests in transit to metad, as (host index, token, request).
@@ -147,7 +145,6 @@ impl World {
             metad,
             history: History::default(),
             connections: 0,
-            bugs: Bugs::default(),
             withhold: |_| false,
             meta_requests: VecDeque::new(),
             clean: false,
@@ -183,10 +180,7 @@ impl World {
         let mut attached = self.metad.attach(kind);
         attached.clean = std::mem::take(&mut self.clean);
         let epoch = attached.epoch;
-        #[allow(unused_mut, reason = "only with seeded bugs")]
-        let mut session = Session::new(attached, CLUSTER, node, self.now);
-        #[cfg(feature = "bugs")]
-        session.set_bugs(self.bugs);
+        let session = Session::new(attached, CLUSTER, node, self.now);
         let links = self.nodes.keys().map(|&node_id| (node_id, Link::default())).collect();
         let host = Host {
             session,

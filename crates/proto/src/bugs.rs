@@ -1,0 +1,306 @@
+//! Seeded bugs: switches that each disable one safety rule, to prove that the tests notice its absence.
+//!
+//! The code that enforces a rule asks [`Bug::fires`] whether to break it. Without the cargo feature `bugs`, the
+//! answer is the constant `false`, and the compiler removes the faulty code.
+//!
+//! With the feature, a test turns bugs on through `Switches`. The switches belong to the calling thread. A state
+//! machine never leaves its thread, so it needs no field for them, and tests that run in parallel do not affect each
+//! other.
+//!
+//! To add a bug, declare it below and call `fires` where the rule makes a difference. The simulator then fails to
+//! compile until the bug has a scenario. See `docs/internals/testing.md#seeded-bugs`.
+
+/// The crate that contains a seeded bug.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Component {
+    /// The storage engine of one drive.
+    Store,
+    /// The session of one volume.
+    Volume,
+    /// The data plane of one node.
+    Node,
+    /// The metadata state machine.
+    Meta,
+}
+
+macro_rules! bugs {
+    ($($component:ident { $($bug:ident = $description:literal,)* })*) => {
+        /// A seeded bug.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        pub enum Bug { $($(#[doc = concat!("If enabled: ", $description, ".")] $bug,)*)* }
+
+        impl Bug {
+            /// Every seeded bug, in declaration order.
+            pub const ALL: &[Bug] = &[$($(Bug::$bug,)*)*];
+
+            /// Returns the incorrect behaviour that the bug introduces.
+            pub const fn description(self) -> &'static str {
+                match self { $($(Bug::$bug => $description,)*)* }
+            }
+
+            /// Returns the crate that contains the bug.
+            pub const fn component(self) -> Component {
+                match self { $($(Bug::$bug)|* => Component::$component,)* }
+            }
+        }
+    };
+}
+
+bugs! {
+    Store {
+        AckBeforeJournal = "acknowledge a write before its journal entry is written",
+        AckWithoutPrefix = "acknowledge a journal batch while an earlier batch is incomplete",
+        WritebackBeforeFlush = "write blocks back before their journal entry is flushed",
+        ReuseBeforeFlush = "reuse a freed extent before the release is flushed",
+        PageAhead = "write a table page ahead of its journal entry",
+        IndexEarly = "list unflushed entries in the journal index",
+        LateLargeEntry = "apply a large write's entry over a newer write",
+        IgnoreDoubt = "do not put replicas in doubt after a power loss",
+        FetchOverNewer = "let a resync fetch overwrite writes made since the resync began",
+        SkipEpochCheck = "accept requests from an old epoch",
+        ForgetDiscards = "omit an in-flight discard from the fence report",
+        WriteIntoSealed = "write a new generation's data into a sealed extent",
+        SupersedeSealed = "let a newer generation supersede a sealed generation's journal entry",
+        FreeRetained = "free an extent that a snapshot references",
+        LateListFrees = "let a late retention list free generations that are newer than the list",
+        DropHidingZero = "drop a zero that hides older data",
+        ServeIncomplete = "serve a view from a replica that is incomplete for it",
+        ReportUndrained = "respond to a fence before older large writes have finished",
+        CheckBeforeQueue = "check a write's epoch before it enters a queue that a fence can overtake",
+        ForgetDoubt = "forget that a replica is in doubt after a second restart",
+        TrustUncleanMount = "do not compare a drive's replicas after an unclean mount",
+        RepairOverNewer = "let a repair overwrite a newer write",
+        EpochUnflushed = "respond to a fence before its epoch is flushed",
+        ReplayFetchOverNewer = "let a resync fetch overwrite newer blocks during journal replay",
+        RefuseFreed = "report a full drive although freed extents only await a flush",
+        FuaWithoutPrefix = "let a FUA journal write replace a flush although earlier batches are not durable",
+    }
+    Volume {
+        ForgetStale = "stop writing to a replica without marking it stale",
+        PromoteEarly = "promote a replica before the session requires its acknowledgements",
+        TakeErrorAsUnchanged = "assume that a failed or unanswered proposal changed nothing",
+        DropWithoutEvidence = "drop a silent member although the session itself may be partitioned",
+        BlameDriveForNetwork = "count the time in the network as a drive's latency",
+        ListEarly = "list the resync source before older writes are acknowledged",
+        FlushMissesTarget = "omit the replica being promoted from a flush",
+        ReconcileLowest = "reconcile to the lowest version instead of the highest",
+        ServeBeforeFlush = "start serving before reconciled blocks are flushed",
+        ReadUnacknowledged = "complete a read that overlaps an unacknowledged write",
+        NoRangeLock = "send overlapping writes concurrently",
+        NoLeaseCheck = "complete reads without checking leases",
+        SealMissesWrite = "seal a snapshot that misses an acknowledged write",
+        ReconcileIntoNew = "reconcile an earlier session's writes into the new generation",
+        SealLeavesAttempt = "keep a resync attempt running across a seal",
+        ParentHead = "read a clone's absent blocks from the parent's head instead of its snapshot",
+        OwnKeyForParent = "decrypt a clone's inherited blocks with its own key",
+        FullReplicaStaysInSync = "keep a replica in-sync after it refused a write for lack of space",
+        DetachUnderSnapshot = "detach a clone from its parent while one of its snapshots needs the parent",
+        GrowBeforeSizeRecorded = "use a larger size before the drives of existing chunks have recorded it",
+        CountProposed = "count min_in_sync on a proposed configuration that is still undecided",
+        DoubtRaisesWatermark = "let a member in doubt raise the durable watermark",
+        CloseUnflushed = "hand a volume over without flushing it",
+        UnlockEarly = "let a newer write run between the parts of a write that the next session retries",
+        TrustFlushesInDoubt = "trust a drive that lost power although a majority did not",
+    }
+    Node {
+        LeaseThroughRestart = "forget granted leases across a restart",
+        FenceBeforeLease = "respond to a fence before the older lease has expired",
+        OldConnection = "process frames from a superseded connection",
+        EqualVersions = "assume that equal versions imply equal contents",
+        KeepAbsent = "keep blocks on the resync target that the source does not have",
+        KeepAttempt = "continue a resync attempt from its old position with a different source",
+        TrustFailedDrive = "trust a drive that failed under the previous process",
+        ShareWithOutdatedPeer = "hand a session over to a node that shared an older session",
+    }
+    Meta {
+        ApplyOldConfiguration = "apply a proposal that is based on an old configuration",
+        ApplyOldEpoch = "apply a command from a superseded session",
+        DetachOldEpoch = "accept a clean detach from a superseded session",
+    }
+}
+
+impl Bug {
+    /// Returns the name that documents and the command line use, such as `skip_epoch_check`.
+    pub fn name(self) -> String {
+        let mut name = String::new();
+        for letter in format!("{self:?}").chars() {
+            if letter.is_ascii_uppercase() && !name.is_empty() {
+                name.push('_');
+            }
+            name.push(letter.to_ascii_lowercase());
+        }
+        name
+    }
+
+    /// Returns the bug with this [name](Self::name), if there is one.
+    pub fn named(name: &str) -> Option<Bug> {
+        Bug::ALL.iter().copied().find(|bug| bug.name() == name)
+    }
+
+    /// Records that the switch was reached, and returns whether the caller must break the rule.
+    ///
+    /// Call this only where the rule makes a difference, which usually means as the last operand of a condition.
+    /// Otherwise a scenario that never needs the rule looks like a missing check.
+    #[inline(always)]
+    pub fn fires(self) -> bool {
+        self.fires_if(|| true)
+    }
+
+    /// Like `matters() && self.fires()`, but evaluates `matters` only while a test watches this bug.
+    #[inline(always)]
+    pub fn fires_if(self, matters: impl FnOnce() -> bool) -> bool {
+        if !(state().watched.contains(self) && matters()) {
+            return false;
+        }
+        #[cfg(feature = "bugs")]
+        STATE.set(State { reached: state().reached.with(self), ..state() });
+        self.is_enabled()
+    }
+
+    /// Returns whether the bug is on, without recording anything. This is for code that only supports the bug, such as
+    /// an assertion that would catch it before the check under test does.
+    #[inline(always)]
+    pub fn is_enabled(self) -> bool {
+        state().enabled.contains(self)
+    }
+}
+
+/// A set of seeded bugs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Bugs(u128);
+
+const _: () = assert!(Bug::ALL.len() <= u128::BITS as usize, "each bug needs a bit in `Bugs`");
+
+impl Bugs {
+    /// The empty set.
+    pub const NONE: Bugs = Bugs(0);
+
+    /// Returns this set with `bug` added.
+    #[must_use]
+    pub const fn with(self, bug: Bug) -> Bugs {
+        Bugs(self.0 | 1 << bug as u32)
+    }
+
+    /// Returns whether `bug` is in the set.
+    #[inline(always)]
+    pub const fn contains(self, bug: Bug) -> bool {
+        self.0 >> bug as u32 & 1 == 1
+    }
+}
+
+impl From<Bug> for Bugs {
+    fn from(bug: Bug) -> Bugs {
+        Bugs::NONE.with(bug)
+    }
+}
+
+#[derive(Clone, Copy)]
+struct State {
+    /// The bugs whose switches record that they were reached. This includes all enabled ones.
+    watched: Bugs,
+    enabled: Bugs,
+    #[cfg(feature = "bugs")]
+    reached: Bugs,
+}
+
+const OFF: State = State {
+    watched: Bugs::NONE,
+    enabled: Bugs::NONE,
+    #[cfg(feature = "bugs")]
+    reached: Bugs::NONE,
+};
+
+#[cfg(feature = "bugs")]
+thread_local! {
+    static STATE: std::cell::Cell<State> = const { std::cell::Cell::new(OFF) };
+}
+
+#[inline(always)]
+fn state() -> State {
+    #[cfg(feature = "bugs")]
+    return STATE.get();
+    #[cfg(not(feature = "bugs"))]
+    OFF
+}
+
+/// Controls the seeded bugs of the current thread. Dropping it turns them all off.
+#[cfg(feature = "bugs")]
+#[derive(Debug)]
+#[must_use = "dropping the switches turns the bugs off"]
+pub struct Switches(std::marker::PhantomData<*const ()>);
+
+#[cfg(feature = "bugs")]
+impl Switches {
+    /// Turns `bugs` on.
+    ///
+    /// # Panics
+    ///
+    /// Panics if other `Switches` of this thread control any bug.
+    pub fn enable(bugs: impl Into<Bugs>) -> Switches {
+        let bugs = bugs.into();
+        Switches::install(State { watched: bugs, enabled: bugs, ..OFF })
+    }
+
+    /// Leaves `bugs` off, but records when their switches are reached.
+    ///
+    /// # Panics
+    ///
+    /// Panics if other `Switches` of this thread control any bug.
+    pub fn watch(bugs: impl Into<Bugs>) -> Switches {
+        Switches::install(State { watched: bugs.into(), ..OFF })
+    }
+
+    fn install(new: State) -> Switches {
+        assert_eq!(state().watched, Bugs::NONE, "this thread's switches are already in use");
+        STATE.set(new);
+        Switches(std::marker::PhantomData)
+    }
+
+    /// Returns the bugs whose switches were reached since the previous call.
+    pub fn take_reached(&self) -> Bugs {
+        STATE.replace(State { reached: Bugs::NONE, ..state() }).reached
+    }
+}
+
+#[cfg(feature = "bugs")]
+impl Drop for Switches {
+    fn drop(&mut self) {
+        STATE.set(OFF);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_snake_case_and_identify_their_bug() {
+        assert_eq!(Bug::SkipEpochCheck.name(), "skip_epoch_check");
+        assert!(Bug::ALL.iter().all(|bug| Bug::named(&bug.name()) == Some(*bug)));
+    }
+
+    #[test]
+    fn unwatched_bug_does_not_evaluate_its_condition() {
+        assert!(!Bug::PageAhead.fires_if(|| unreachable!()));
+    }
+
+    #[cfg(feature = "bugs")]
+    #[test]
+    fn enabled_bug_fires_where_it_matters_until_the_switches_are_dropped() {
+        let switches = Switches::enable(Bug::PageAhead);
+        assert!(Bug::PageAhead.is_enabled() && !Bug::PageAhead.fires_if(|| false) && !Bug::ListEarly.fires());
+        assert_eq!(switches.take_reached(), Bugs::NONE);
+        assert!(Bug::PageAhead.fires());
+        assert_eq!(switches.take_reached(), Bug::PageAhead.into());
+        drop(switches);
+        assert!(!Bug::PageAhead.fires());
+    }
+
+    #[cfg(feature = "bugs")]
+    #[test]
+    fn watched_bug_is_reached_but_does_not_fire() {
+        let switches = Switches::watch(Bug::PageAhead);
+        assert!(!Bug::PageAhead.fires());
+        assert_eq!([switches.take_reached(), switches.take_reached()], [Bug::PageAhead.into(), Bugs::NONE]);
+    }
+}
