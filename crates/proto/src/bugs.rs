@@ -74,6 +74,8 @@ bugs! {
         ReplayFetchOverNewer = "let a resync fetch overwrite newer blocks during journal replay",
         RefuseFreed = "report a full drive although freed extents only await a flush",
         FuaWithoutPrefix = "let a FUA journal write replace a flush although earlier batches are not durable",
+        FuaForLargeWrite = "let a FUA journal write replace the flush of a large write's data",
+        DurableAckFromCache = "mark acknowledgements as durable although the drive has a volatile cache",
     }
     Volume {
         ForgetStale = "stop writing to a replica without marking it stale",
@@ -101,6 +103,7 @@ bugs! {
         CloseUnflushed = "hand a volume over without flushing it",
         UnlockEarly = "let a newer write run between the parts of a write that the next session retries",
         TrustFlushesInDoubt = "trust a drive that lost power although a majority did not",
+        OneDurableAckForAll = "skip the flushes of all drives because one of them is write-through",
     }
     Node {
         LeaseThroughRestart = "forget granted leases across a restart",
@@ -111,6 +114,11 @@ bugs! {
         KeepAttempt = "continue a resync attempt from its old position with a different source",
         TrustFailedDrive = "trust a drive that failed under the previous process",
         ShareWithOutdatedPeer = "hand a session over to a node that shared an older session",
+        AttachOnAnyShard = "attach a branch on a shard that does not own it",
+        NoLeaseFromSibling = "read without a lease from a drive on another shard of the same node",
+        CacheIgnoresGeneration = "serve a snapshot from the cached blocks of an older one",
+        SharedNameWithoutGeneration = "give the blocks of all snapshots the same names in the shared cache",
+        CacheKeepsBadBlock = "cache a bad block as absent",
     }
     Meta {
         ApplyOldConfiguration = "apply a proposal that is based on an old configuration",

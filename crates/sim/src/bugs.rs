@@ -2,9 +2,9 @@
 
 use proto::bugs::{Bug, Bugs};
 
-/// Returns the bugs that the simulator searches for. The store's walk finds the remaining one.
+/// Returns the bugs that the simulator searches for: those with a recorded seed.
 pub fn all() -> impl Iterator<Item = Bug> {
-    Bug::ALL.iter().copied().filter(|bug| *bug != Bug::FuaWithoutPrefix)
+    Bug::ALL.iter().copied().filter(|bug| include_str!("../seeds.txt").contains(&bug.name()))
 }
 
 /// Returns the switches that a search for `bug` turns on.

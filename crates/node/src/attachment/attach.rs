@@ -12,6 +12,7 @@ use super::{Attachment, AttachmentId, Attachments, Context, Phase};
 use crate::event::ExportError;
 use crate::metad::{Purpose, RESEND_INTERVAL, RETRY_INTERVAL};
 use crate::status::{PendingAttachment, describe_refusal};
+use proto::bugs::Bug;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, VolumeRef};
 use proto::limits::DISCONNECT_NOTICE_DELAY;
 use proto::{BranchId, Epoch, NodeId, RequestId, ShardId, Span, Time};
@@ -189,7 +190,8 @@ impl Attachment {
                 force: attaching.force && resume_epoch.is_some(),
                 resume_epoch,
                 keys: Some(self.keys.ring.held()).filter(|keys| !keys.is_empty()),
-                shard: Some(cx.params.shard).filter(|shard| shard.count > 1),
+                shard: Some(cx.params.shard)
+                    .filter(|shard| shard.count > 1 && !Bug::AttachOnAnyShard.is_enabled()),
             }
         };
         // Earlier copies stay outstanding, and the first response to arrive is used.
@@ -254,7 +256,9 @@ impl Attachments {
         (attaching.token, attaching.send_at) = (None, cx.now + RETRY_INTERVAL);
         // A resuming client is on the shard of the branch that it knows. If its name denotes another one, it is broken.
         let is_new = !self.all[&id].has_continuing_exports();
-        if let Some(branch) = branch_of(&response).filter(|branch| is_new && !cx.params.shard.owns(*branch)) {
+        if let Some(branch) = branch_of(&response).filter(|branch| is_new && !cx.params.shard.owns(*branch))
+            && !Bug::AttachOnAnyShard.fires()
+        {
             let error = ExportError::OtherShard(ShardId::index_of(branch, cx.params.shard.count));
             self.release_unused_epoch(cx, &response);
             self.refuse_exports(cx, id, Time::NEVER, &error);

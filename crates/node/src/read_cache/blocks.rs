@@ -4,6 +4,7 @@
 //! continues with its checksum and its bytes. Entries pass between nodes through Redis, so a change of this format
 //! needs a new [`FORMAT`].
 
+use proto::bugs::Bug;
 use proto::checksum::Checksum;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::{BlockState, Reply, Run};
@@ -52,6 +53,7 @@ pub(super) fn split_reply(range: BlockRange, reply: &Reply) -> Option<Vec<Extent
     for (number, state) in (range.first..).zip(states) {
         let extent = &mut extents[(number / BLOCKS_PER_EXTENT - range.extent()) as usize];
         extent.blocks[(number % BLOCKS_PER_EXTENT) as usize] = match state {
+            BlockState::Bad if Bug::CacheKeepsBadBlock.fires() => Block::Absent,
             BlockState::Bad => Block::Unknown,
             BlockState::Absent => Block::Absent,
             BlockState::Zero => Block::Zero,

@@ -32,6 +32,7 @@ use crate::token::INSTANCE_SHIFT;
 use blocks::{Assembly, Extent, blocks_of, common, extents_of};
 use cache::{Lru, ReadAhead, Reader, Window};
 use fetches::{Fetch, Fetches, Stage};
+use proto::bugs::Bug;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, CHUNK_SHIFT_MIN, READER_EPOCH, RESPONSE_TIMEOUT};
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame, Scope, View};
 use proto::{
@@ -76,7 +77,8 @@ impl Origin {
     /// Returns the name of one of its extents in the shared cache.
     fn shared_name(self, extent: u32) -> Vec<u8> {
         let wide = [self.namespace, self.branch.0, self.incarnation.0, self.configuration.0];
-        let narrow = [self.generation.0, self.node.0, self.chunk.0, extent];
+        let generation = if Bug::SharedNameWithoutGeneration.fires() { 0 } else { self.generation.0 };
+        let narrow = [generation, self.node.0, self.chunk.0, extent];
         let (wide, narrow) = (wide.map(u64::to_le_bytes), narrow.map(u32::to_le_bytes));
         [blocks::FORMAT, wide.as_flattened(), narrow.as_flattened()].concat()
     }
@@ -236,11 +238,16 @@ impl ReadCache {
     fn fill_from_memory(&mut self, now: Time, read: &mut Read) {
         let range = read.assembly.range();
         for index in extents_of(range) {
-            let Some(entry) = self.entries.get(now, &(read.origin, index), read.reader()) else { continue };
+            let mut key = (read.origin, index);
+            let older = Origin { generation: Generation(key.0.generation.0.saturating_sub(1)), ..key.0 };
+            if Bug::CacheIgnoresGeneration.fires_if(|| self.entries.contains(now, &(older, index))) {
+                key.0 = older;
+            }
+            let Some(entry) = self.entries.get(now, &key, read.reader()) else { continue };
             match Extent::decode(index, &entry).filter(|extent| extent.is_intact(self.cluster, range)) {
                 Some(extent) => read.assembly.fill(&extent),
                 // The memory is faulty. The reader would reject these blocks again and again.
-                None => self.entries.remove(&(read.origin, index)),
+                None => self.entries.remove(&key),
             }
         }
     }

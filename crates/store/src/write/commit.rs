@@ -215,7 +215,7 @@ impl Store {
                         chunk,
                         new_extents: extents,
                         service_micros,
-                        durable,
+                        durable: durable || Bug::DurableAckFromCache.fires(),
                     };
                     match acks.iter_mut().find(|(source, _)| *source == op.source) {
                         Some((_, list)) => list.push(ack),
@@ -277,7 +277,7 @@ fn replaces_flush(cx: &Context, ops: &[Op]) -> bool {
         && ops.iter().any(|op| cx.flusher.is_awaited(op.period))
         // The data of a large write is outside the batch, and needs a flush anyway.
         && cx.intake.large_count() == 0
-        && !ops.iter().any(Op::is_large)
+&& (!ops.iter().any(Op::is_large) || Bug::FuaForLargeWrite.fires())
 && (cx.durability.covers_sealed(&cx.disk().journal) || Bug::FuaWithoutPrefix.fires())
 }
 

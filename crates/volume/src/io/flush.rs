@@ -170,6 +170,10 @@ impl Flusher {
             state.flushed = state.flushed.max(window.version(acknowledged_prefix(cx, window, drive)));
             // The durable watermark can wait for the next round.
             cx.flush_dirty |= state.demand > 0;
+            if Bug::OneDurableAckForAll.fires_if(|| self.drives.values().any(|other| !other.write_through)) {
+                let flushed = self.drives[drive].flushed;
+                self.drives.values_mut().for_each(|other| other.flushed = other.flushed.max(flushed));
+            }
         }
     }
 

@@ -17,6 +17,7 @@ use crate::metad::MetadClient;
 use crate::status::LeaseStatus;
 use granter::Granter;
 use holder::{Holder, LeaseChanges};
+use proto::bugs::Bug;
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame, Scope};
 use proto::{BranchId, DriveId, Epoch, NodeId, ProcessNumber, Time};
 use store::Source;
@@ -131,7 +132,8 @@ impl Leases {
     /// Starts requesting a lease for a drive that has accepted a local session's `epoch`. Returns whether a request has
     /// become due.
     pub fn track(&mut self, now: Time, drive: (NodeId, DriveId), branch: BranchId, epoch: Epoch) -> bool {
-        !self.is_own(drive) && self.holder.track(now, drive, branch, epoch)
+        let skips = drive.0 == self.me && Bug::NoLeaseFromSibling.is_enabled();
+        !self.is_own(drive) && !skips && self.holder.track(now, drive, branch, epoch)
     }
 
     /// Returns whether a drive is on this shard, so that its sessions need no lease for it.
@@ -194,6 +196,9 @@ pub(crate) struct SessionLeases<'a> {
 impl volume::Leases for SessionLeases<'_> {
     fn until(&self, node: NodeId, drive: DriveId, branch: BranchId) -> Time {
         if !self.leases.is_own((node, drive)) {
+            if node == self.leases.me && Bug::NoLeaseFromSibling.fires() {
+                return Time::NEVER;
+            }
             return self.leases.holder.valid_until((node, drive), branch, self.epoch);
         }
         if self.leases.granter.known(branch) == self.epoch { Time::NEVER } else { Time::ZERO }
