@@ -239,28 +239,24 @@ pub struct Switches(std::marker::PhantomData<*const ()>);
 
 #[cfg(feature = "bugs")]
 impl Switches {
-    /// Turns `bugs` on.
+    /// Turns `bug` on.
     ///
     /// # Panics
     ///
     /// Panics if other `Switches` of this thread control any bug.
-    pub fn enable(bugs: impl Into<Bugs>) -> Switches {
-        let bugs = bugs.into();
-        Switches::install(State { watched: bugs, enabled: bugs, ..OFF })
+    pub fn enable(bug: Bug) -> Switches {
+        Switches::new(bug.into(), Bugs::NONE)
     }
 
-    /// Leaves `bugs` off, but records when their switches are reached.
+    /// Turns the `enabled` bugs on. The switches of the `watched` ones record that they were reached even if they
+    /// are off.
     ///
     /// # Panics
     ///
     /// Panics if other `Switches` of this thread control any bug.
-    pub fn watch(bugs: impl Into<Bugs>) -> Switches {
-        Switches::install(State { watched: bugs.into(), ..OFF })
-    }
-
-    fn install(new: State) -> Switches {
+    pub fn new(enabled: Bugs, watched: Bugs) -> Switches {
         assert_eq!(state().watched, Bugs::NONE, "this thread's switches are already in use");
-        STATE.set(new);
+        STATE.set(State { watched: Bugs(watched.0 | enabled.0), enabled, ..OFF });
         Switches(std::marker::PhantomData)
     }
 
@@ -307,7 +303,7 @@ mod tests {
     #[cfg(feature = "bugs")]
     #[test]
     fn watched_bug_is_reached_but_does_not_fire() {
-        let switches = Switches::watch(Bug::PageAhead);
+        let switches = Switches::new(Bugs::NONE, Bug::PageAhead.into());
         assert!(!Bug::PageAhead.fires());
         assert_eq!([switches.take_reached(), switches.take_reached()], [Bug::PageAhead.into(), Bugs::NONE]);
     }

@@ -13,16 +13,16 @@
 //! | `workload` | guests, snapshot readers and the operator |
 //! | `faults` | fault injection, and the record of which data losses the faults excuse |
 //! | `properties` | the checks, one file per property |
-//! | [`bugs`] | seeded bugs, which prove that the checks can detect a broken rule |
+//! | `directed` | a small scenario for each seeded bug, which proves that the checks detect a broken rule |
 //!
-//! Adding, removing or reordering an RNG draw changes the run of every seed, and so invalidates the seeds
-//! recorded in `seeds.txt`. `sim --fingerprints` shows whether a change has that effect.
+//! Adding, removing or reordering an RNG draw changes the run of every seed. `sim --fingerprints` shows whether a
+//! change has that effect.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
-pub mod bugs;
 mod cluster;
 pub mod counts;
+mod directed;
 mod faults;
 mod properties;
 mod rng;

@@ -4,7 +4,7 @@ use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 
 /// A seeded generator. Ranges are derived here instead of with `rand`, whose results may change between
-/// versions and would invalidate the recorded seeds.
+/// versions and would change what each seed does.
 #[derive(Clone, Debug)]
 pub struct Rng(SplitMix64);
 

@@ -1,6 +1,7 @@
 //! Runs one seed from start to finish and collects its outcome.
 
 use crate::counts::Counts;
+use crate::directed::{Plan, Script};
 use crate::scenario::{Focus, Scenario};
 use crate::world::{Failure, World};
 use proto::bugs::{Bug, Bugs, Switches};
@@ -17,8 +18,10 @@ pub struct Options {
     pub focus: Focus,
     /// Run several shards per node in every scenario.
     pub shards: bool,
-    /// The seeded bugs to enable.
-    pub bugs: Bugs,
+    /// The seeded bug to enable.
+    pub bug: Option<Bug>,
+    /// Run the directed scenario of this bug instead of a random one. `nodes`, `focus` and `shards` then have no effect.
+    pub directed: Option<Bug>,
     /// Print every step.
     pub steps: bool,
     /// Hash the final state into [`Outcome::final_state`].
@@ -28,12 +31,14 @@ pub struct Options {
 }
 
 /// The result of a run.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Outcome {
     /// The seed that was run.
     pub seed: u64,
     /// The first property violation or panic, if any.
     pub failure: Option<Failure>,
+    /// Whether the run reached the switch of the directed scenario's bug.
+    pub reached: bool,
     /// The coverage counters.
     pub counts: Counts,
     /// A hash of all steps. Equal digests indicate identical runs.
@@ -72,26 +77,20 @@ pub fn catch_assertions() {
 /// Runs one seed. A panic in the simulated code is reported as a failure of the property `ASSERT`.
 #[must_use]
 pub fn run(seed: u64, options: Options) -> Outcome {
-    let mut scenario = Scenario::draw(seed, options.nodes, options.focus);
-    // No seeded bug concerns pools, and the recorded seeds were found without them.
-    if options.bugs == Bugs::default() || options.focus == Focus::Pools {
-        scenario.add_pools(options.focus);
-    }
-    // The same holds for encryption, except for the one bug that needs it.
-    if options.bugs == Bugs::default() || options.bugs.contains(Bug::OwnKeyForParent) {
-        scenario.add_encryption(options.bugs.contains(Bug::OwnKeyForParent));
-    }
-    if options.bugs == Bugs::default() {
-        scenario.add_cache();
-    }
-    if options.bugs == Bugs::default() || options.shards {
-        scenario.add_shards(options.shards);
-    }
+    let scenario = match options.directed {
+        Some(bug) => Plan::of(bug).scenario(seed),
+        None => Scenario::draw(seed, options.nodes, options.focus, options.shards),
+    };
     if options.steps {
         println!("{scenario:#?}");
     }
-    let _switches = Switches::enable(options.bugs);
-    let mut world = catch_unwind(|| World::new(scenario, options.steps));
+    let mask = options.directed.and_then(|bug| Plan::of(bug).masked_by);
+    let enabled = options.bug.into_iter().chain(mask).fold(Bugs::NONE, Bugs::with);
+    let script = Script::new(
+        options.directed,
+        Switches::new(enabled, options.directed.map_or(Bugs::NONE, Bugs::from)),
+    );
+    let mut world = catch_unwind(|| World::new(scenario, script, options.steps));
     if let Ok(w) = &mut world {
         w.watch = options.watch;
     }
@@ -103,10 +102,11 @@ pub fn run(seed: u64, options: Options) -> Outcome {
         property: "ASSERT",
         detail: PANIC.with(|p| p.borrow_mut().take()).unwrap_or_else(|| "panic without a message".into()),
     });
-    let Ok(world) = world else {
+    let Ok(mut world) = world else {
         return Outcome {
             seed,
             failure: assertion,
+            reached: false,
             counts: Counts::default(),
             digest: 0,
             steps: 0,
@@ -117,6 +117,7 @@ pub fn run(seed: u64, options: Options) -> Outcome {
     Outcome {
         seed,
         failure: assertion.or_else(|| world.failure.clone()),
+        reached: world.script.was_reached(),
         counts: world.counts.clone(),
         digest: world.trace.digest(),
         steps: world.trace.steps(),

@@ -19,7 +19,7 @@ pub const FAULTS_MIN: u64 = 20;
 /// 1 Gbit/s in bytes per second.
 pub const GIGABIT: u64 = 125_000_000;
 /// The bandwidth of the scenarios that begin with a surge. The guests' small regions suffice to saturate it.
-const SURGE_BANDWIDTH: u64 = GIGABIT / 40;
+pub const SURGE_BANDWIDTH: u64 = GIGABIT / 40;
 
 /// The parameters of one run.
 #[derive(Clone, Debug)]
@@ -27,7 +27,7 @@ pub struct Scenario {
     pub seed: u64,
     pub nodes: usize,
     pub volumes: Vec<(Layout, RequestMix)>,
-    sizing: VolumeSizing,
+    pub sizing: VolumeSizing,
     pub operations: u64,
     /// The period over which requests and faults are spread.
     pub duration: Span,
@@ -50,8 +50,10 @@ pub struct Scenario {
     pub meta_delay: Span,
     /// The drives are small enough for guests and snapshots to fill them.
     pub small_drives: bool,
+    /// The drives hold all live data although they are small, so that a lack of space is no excuse for a failed write.
+    pub data_fits: bool,
     /// For each node, the number of extents per drive if the drives are small.
-    extents: Vec<u64>,
+    pub extents: Vec<u64>,
     /// The journal size of each drive, in bytes.
     pub journal: u64,
     /// Drives can be lost, be rolled back or ignore flushes.
@@ -78,6 +80,10 @@ pub struct Scenario {
     pub cache: Option<node::CacheSettings>,
     /// Each process draws its number of shards from these.
     pub shards: &'static [u8],
+    /// Whether each guest starts on a node with a replica of its first chunk. `None` leaves that to chance.
+    pub guest_has_replica: Option<bool>,
+    /// A directed scenario's script takes snapshots.
+    pub scripted_snapshots: bool,
 }
 
 /// The parameters of a scenario with pools.
@@ -112,13 +118,13 @@ impl Redundancy {
 
 /// The rules that determine the sizes of the initial volumes.
 #[derive(Clone, Debug)]
-struct VolumeSizing {
+pub struct VolumeSizing {
     /// The size of each volume in chunks, unless `ends_early` is set.
-    chunks: u64,
+    pub chunks: u64,
     /// Each volume ends where its guest's region ends.
-    ends_early: bool,
+    pub ends_early: bool,
     /// A volume whose region crosses the end of the first chunk is created with one chunk and grows later.
-    grows: bool,
+    pub grows: bool,
 }
 
 /// The typical latencies of the data network and the drives.
@@ -220,7 +226,8 @@ impl Focus {
 }
 
 impl Scenario {
-    pub fn draw(seed: u64, nodes: Option<usize>, focus: Focus) -> Scenario {
+    /// Draws a random scenario. With `shards`, its processes always have several shards.
+    pub fn draw(seed: u64, nodes: Option<usize>, focus: Focus, shards: bool) -> Scenario {
         let bandwidths =
             [None, None, None, Some(GIGABIT), Some(GIGABIT), Some(GIGABIT / 10), Some(SURGE_BANDWIDTH)];
         let bandwidth = Rng::new(seed ^ 0xba2d).pick(&bandwidths);
@@ -231,12 +238,88 @@ impl Scenario {
             (scenario.latency.stalls, scenario.late_drives, scenario.journal) = (0, Span(0), 8 << 20);
             scenario.redundancy.outage_before_creation = None;
         }
+        scenario.add_pools(focus);
+        scenario.add_encryption();
+        scenario.add_cache();
+        scenario.add_shards(shards);
         scenario
+    }
+
+    /// Returns the base of the directed scenarios: three nodes, one small volume, and neither faults nor optional features.
+    ///
+    /// The cost of a run depends on its events, not on its virtual time. The drives and the network are therefore slow, so
+    /// that even a few requests overlap with each other and with every fault.
+    pub fn quiet(seed: u64) -> Scenario {
+        let mix = RequestMix {
+            read: 20,
+            write: 60,
+            discard: 5,
+            zeroes: 0,
+            no_hole: 0,
+            flush: 2,
+            map: 0,
+            fua: 0,
+            sub_block: 0,
+            depth: 8,
+            writers: 6,
+            longest: 4,
+            extents: 50,
+        };
+        Scenario {
+            seed,
+            nodes: 3,
+            volumes: vec![(Layout { family: 1, first: 0, blocks: 64, sub_block: 2 }, mix)],
+            sizing: VolumeSizing { chunks: 1, ends_early: false, grows: false },
+            operations: 40,
+            duration: Span::secs(1),
+            faults: vec![],
+            fault_count: 0,
+            follow_up_fault: 0,
+            drift: vec![0; 3],
+            latency: Latencies {
+                net_base: Span::millis(2),
+                net_jitter: Span::millis(2),
+                disk_write: Span::millis(5),
+                disk_flush: Span::millis(10),
+                stalls: 0,
+            },
+            bandwidth: None,
+            no_cache: vec![false; 3],
+            drives: vec![1; 3],
+            iteration_max: Span::micros(50),
+            meta_delay: Span::millis(5),
+            small_drives: false,
+            data_fits: false,
+            extents: vec![],
+            journal: 1 << 20,
+            drive_loss: false,
+            long_stops: false,
+            down_out: None,
+            late_drives: Span(0),
+            operator: OperatorMix {
+                snapshots: 0,
+                groups: 0,
+                snapshots_max: 3,
+                clones: 0,
+                resizes: 0,
+                trash: Span(0),
+                migrations: 0,
+            },
+            redundancy: Redundancy { copies: vec![3], changes: 0, outage_before_creation: None },
+            scrub: Span::secs(20),
+            discard: None,
+            pools: None,
+            encryption: None,
+            cache: None,
+            shards: &[1],
+            guest_has_replica: None,
+            scripted_snapshots: false,
+        }
     }
 
     /// Adds pools to some scenarios. Small drives have no space for a move, and the replacement of a lost drive would
     /// be in the default pool.
-    pub fn add_pools(&mut self, focus: Focus) {
+    fn add_pools(&mut self, focus: Focus) {
         let mut rng = Rng::new(self.seed ^ 0x9001);
         if (rng.permille(250) || focus == Focus::Pools) && !self.small_drives && !self.drive_loss {
             // Three zones cannot hold the four copies that the operator may choose.
@@ -245,14 +328,14 @@ impl Scenario {
         }
     }
 
-    /// Makes some volumes of some scenarios encrypted, or with `always` of every scenario.
-    pub fn add_encryption(&mut self, always: bool) {
+    /// Makes some volumes of some scenarios encrypted.
+    fn add_encryption(&mut self) {
         let mut rng = Rng::new(self.seed ^ 0xae5);
-        self.encryption = (rng.permille(400) || always).then(|| rng.pick(&[500, 1000]));
+        self.encryption = rng.permille(400).then(|| rng.pick(&[500, 1000]));
     }
 
     /// Gives the processes of some scenarios several shards, or with `always` of every scenario.
-    pub fn add_shards(&mut self, always: bool) {
+    fn add_shards(&mut self, always: bool) {
         let mut rng = Rng::new(self.seed ^ 0x54a2d);
         if rng.permille(300) || always {
             self.shards = rng.pick(&[&[2][..], &[2], &[1, 2, 3], &[2, 3, 4]]);
@@ -265,7 +348,7 @@ impl Scenario {
     }
 
     /// Gives the nodes of some scenarios a read cache, often one that is too small for the data.
-    pub fn add_cache(&mut self) {
+    fn add_cache(&mut self) {
         let mut rng = Rng::new(self.seed ^ 0xcac4e);
         self.cache = rng.permille(600).then(|| node::CacheSettings {
             limits: cache::Limits {
@@ -337,6 +420,7 @@ impl Scenario {
             iteration_max: Span::micros(rng.pick(&[1, 10, 50])),
             meta_delay: Span::micros(rng.pick(&[300, 1000, 5000, 30_000])),
             small_drives,
+            data_fits: false,
             extents,
             journal: rng.pick(&[1 << 19, 1 << 20, 2 << 20, 8 << 20]),
             drive_loss,
@@ -349,6 +433,8 @@ impl Scenario {
             encryption: None,
             cache: None,
             shards: &[1],
+            guest_has_replica: None,
+            scripted_snapshots: false,
             operator: OperatorMix {
                 snapshots,
                 groups,
@@ -366,9 +452,9 @@ impl Scenario {
         Span::secs(if self.bandwidth == Some(SURGE_BANDWIDTH) { 6 } else { 0 })
     }
 
-    /// Returns whether the operator takes snapshots, which clones also require.
+    /// Returns whether the run takes snapshots, which clones also require.
     pub fn has_views(&self) -> bool {
-        self.operator.snapshots > 0
+        self.operator.snapshots > 0 || self.scripted_snapshots
     }
     /// Returns the size in bytes of each of a node's drives.
     pub fn drive(&self, node: usize) -> u64 {

@@ -49,6 +49,8 @@ pub struct Disk {
     pub slow: Option<(Time, Span)>,
     /// No flush completes before this time.
     pub flushes_from: Time,
+    /// Each write of an extent or more that starts before this time takes a second longer.
+    pub large_writes_stall_until: Time,
     pub mount_id: MountId,
     /// All I/O fails until the process restarts.
     pub failing: bool,
@@ -74,6 +76,7 @@ impl Disk {
             latency,
             slow: None,
             flushes_from: Time::ZERO,
+            large_writes_stall_until: Time::ZERO,
             mount_id: MountId(0),
             failing: false,
             failed: false,
@@ -136,6 +139,10 @@ impl Disk {
         let stalls = (large || flushes) && stall_permille > 0 && rng.permille(stall_permille);
         let slow = if stalls { slow + Span::micros(rng.below(STALL_MAX_US)).0 } else { slow };
         let at = now + Span(1 + rng.around(mean) + blocks * 500 + slow);
-        if flushes { at.max(self.flushes_from) } else { at }
+        match (flushes, large) {
+            (true, _) => at.max(self.flushes_from),
+            (_, true) if now < self.large_writes_stall_until => at + Span::secs(1),
+            _ => at,
+        }
     }
 }

@@ -5,12 +5,13 @@ use crate::cluster::host::Input;
 use crate::cluster::net::{Endpoint, HostIndex};
 use crate::cluster::shards;
 use crate::counts::Fault;
+use crate::directed::Trigger;
 use crate::world::describe;
 use crate::world::{Scheduled, World};
 use node::{Effect, Event, LinkId};
 use proto::control::MetaRequest;
 use proto::{NodeId, Span};
-use volume::Notice::{Outdated, Reconciled};
+use volume::Notice::{Outdated, Reconciled, ResyncStarted};
 
 /// Returns the index of a node's host.
 pub fn index_of(node: NodeId) -> HostIndex {
@@ -75,6 +76,9 @@ impl World {
                 branch, notice: Outdated { chunk, drive }, ..
             }) => {
                 self.check_outdated(branch, chunk, drive);
+            }
+            Effect::Notice(node::event::Notice::Volume { notice: ResyncStarted { .. }, .. }) => {
+                self.on_trigger(Trigger::ResyncStarted)
             }
             Effect::Notice(_) => {}
         }

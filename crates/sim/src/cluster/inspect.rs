@@ -44,6 +44,17 @@ impl World {
         self.hosts[host].node.as_ref()?.owner(branch).session(branch)
     }
 
+    /// Returns the hosts with a replica of the volume's first chunk, whether it is in-sync or not.
+    pub fn replica_hosts(&self, volume: usize) -> Vec<HostIndex> {
+        let config =
+            self.branch_of(volume).and_then(|branch| self.metad.configuration(branch, ChunkIndex(0)));
+        config
+            .iter()
+            .flat_map(|config| &config.members)
+            .map(|member| index_of(member.location.node))
+            .collect()
+    }
+
     /// Returns the host whose session of this epoch is serving.
     pub fn serving_host(&self, branch: BranchId, epoch: Epoch) -> Option<HostIndex> {
         (0..self.hosts.len())

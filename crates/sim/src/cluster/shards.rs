@@ -25,7 +25,7 @@ fn split(link: LinkId) -> (u8, LinkId) {
 pub struct Shards {
     nodes: Vec<Node>,
     combiner: Combiner,
-    /// Shifts the drives and the new exports to other shards with each restart.
+    /// Shifts the drives and the new exports to random shards with each restart.
     rotation: u64,
     /// The shard of each export, and the event that opens it.
     exports: Map<ExportId, (u8, Event)>,
@@ -46,7 +46,7 @@ impl Shards {
         Shards {
             nodes: (0..count).map(create).collect(),
             combiner: Combiner::new(count),
-            rotation: params.process.0,
+            rotation: params.seed,
             exports: Map::default(),
             waiters: Map::default(),
             last_token: 0,

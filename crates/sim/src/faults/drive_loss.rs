@@ -71,9 +71,9 @@ impl World {
         true
     }
 
-    /// Cuts the power of a drive that has been ignoring flushes, and usually that of all other
-    /// machines too. If other faults are active, the drive honors its flushes after all.
-    pub fn lose_flushed_writes(&mut self, host: HostIndex, disk: usize) {
+    /// Cuts the power of a drive that has been ignoring flushes, and with `everywhere` that of all other
+    /// machines too. `None` leaves that to chance. If other faults are active, the drive honors its flushes after all.
+    pub fn lose_flushed_writes(&mut self, host: HostIndex, disk: usize, everywhere: Option<bool>) {
         let id = self.hosts[host].disks[disk].id;
         // A partition counts as another fault.
         let alone = self.may_lose(host, id) && self.phase == Phase::Faults && self.net.cuts().is_empty();
@@ -87,8 +87,9 @@ impl World {
         let downtime = self.rng.pick(&[100, 300, 1000, 4000]);
         let here = |v: &&usize| self.volumes[**v].current_client().is_some_and(|c| c.host == host);
         let guests: Vec<usize> = self.live_volumes().iter().filter(here).copied().collect();
-        let everywhere = self.rng.permille(650);
-        if everywhere && self.rng.permille(750) {
+        let scripted = everywhere.is_some();
+        let everywhere = everywhere.unwrap_or_else(|| self.rng.permille(650));
+        if (everywhere || scripted) && self.rng.permille(750) {
             // A random subset of the sectors is usually refused at the mount, which would test nothing.
             self.hosts[host].disks[disk].medium.power_loss(&mut |_| 0);
         }

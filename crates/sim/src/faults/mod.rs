@@ -132,7 +132,7 @@ impl World {
     }
 
     /// Tries to inject a fault. Returns false if it is not possible right now.
-    fn try_inject(&mut self, kind: Fault) -> bool {
+    pub fn try_inject(&mut self, kind: Fault) -> bool {
         let mut host = self.rng.index(self.hosts.len());
         // Favor hosts with a guest, because faults there have the most consequences.
         if self.rng.permille(300) {
@@ -228,21 +228,24 @@ impl World {
                 self.schedule(Span::micros(after), Scheduled::PowerLoss { host });
             }
             Fault::Stop => self.stop(host, false),
-            _ => {
-                // Only one drive fails at a time, so that the last replica of a chunk is never affected.
-                if self.hosts.iter().any(|h| h.disks.iter().any(|d| d.failing)) {
-                    return false;
-                }
-                let d = self.rng.index(self.hosts[host].disks.len());
-                self.hosts[host].disks[d].failing = true;
-                self.mark_host_damaged(host);
-                self.keep_corruption_survivable();
-                let run_id = self.hosts[host].run_id;
-                self.schedule_step(Span::secs(9), FaultStep::RepairDrive { host, run_id });
-                return self.record_fault(kind, host);
-            }
+            _ => return self.fail_drive(host),
         }
         true
+    }
+
+    /// Makes all I/O of one of the host's drives fail until its process restarts. Returns whether it did.
+    pub fn fail_drive(&mut self, host: HostIndex) -> bool {
+        // Only one drive fails at a time, so that the last replica of a chunk is never affected.
+        if self.hosts.iter().any(|h| h.disks.iter().any(|d| d.failing)) {
+            return false;
+        }
+        let d = self.rng.index(self.hosts[host].disks.len());
+        self.hosts[host].disks[d].failing = true;
+        self.mark_host_damaged(host);
+        self.keep_corruption_survivable();
+        let run_id = self.hosts[host].run_id;
+        self.schedule_step(Span::secs(9), FaultStep::RepairDrive { host, run_id });
+        self.record_fault(Fault::DiskError, host)
     }
 
     pub fn inject_power_loss(&mut self, host: HostIndex) {
@@ -486,7 +489,7 @@ impl World {
     }
 
     /// Partitions the given directions for a random time between `least` and `most` milliseconds.
-    fn partition_for(&mut self, cuts: Vec<(HostIndex, HostIndex)>, least: u64, most: u64) {
+    pub fn partition_for(&mut self, cuts: Vec<(HostIndex, HostIndex)>, least: u64, most: u64) {
         for (a, b) in &cuts {
             self.net.cut(*a, *b);
             (self.hosts[*a].last_fault, self.hosts[*b].last_fault) = (self.now, self.now);
@@ -522,7 +525,7 @@ impl World {
                 self.set_full_threshold(u64::from(FULL_PERCENT_DEFAULT))
             }
             FaultStep::ResetFullThreshold => self.schedule_step(Span::millis(500), step),
-            FaultStep::LoseFlushed { host, disk } => self.lose_flushed_writes(host, disk),
+            FaultStep::LoseFlushed { host, disk } => self.lose_flushed_writes(host, disk, None),
             FaultStep::ReplaceDrive { host, disk } => self.replace_drive(host, disk),
             FaultStep::RemoveDrive { host, disk, old } => self.remove_old_drive(host, disk, old),
             FaultStep::MetadFast => self.end_metad_slowdown(),

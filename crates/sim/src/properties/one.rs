@@ -1,17 +1,19 @@
 //! ONE: only one session serves a volume. After epoch e+1 has completed its first I/O, no in-sync replica
 //! acknowledges a write and no lease check succeeds under epoch e.
 //!
-//! This is checked from three sides:
+//! This is checked from four sides:
 //!
 //! - Guests: a request that an older client issues after a newer client's first result never succeeds.
 //! - Drives: every in-sync replica has stored the serving epoch. The `invariant` module checks this.
 //! - Leases: every older session lacks a lease that it needs, including sessions from before a rollback.
+//! - Shards: only the shard that owns a branch has a session for it. The other checks look only at that shard.
 
 use super::IssuedRequest;
+use crate::cluster::net::HostIndex;
 use crate::counts::Property;
 use crate::world::World;
 use proto::control::SessionKind;
-use proto::{ChunkIndex, Time};
+use proto::{ChunkIndex, ShardId, Time};
 use std::collections::BTreeMap;
 use volume::GuestOp;
 
@@ -40,6 +42,19 @@ impl World {
             self.fail(
                 "ONE",
                 format!("volume {volume}: client {} is served after client {newest}", request.client),
+            );
+        }
+    }
+
+    /// Checks that no shard on `host` has a session of the volume, except for the owner of its branch.
+    pub fn check_owning_shard(&mut self, volume: usize, host: HostIndex) {
+        let (Some(branch), Some(shards)) = (self.branch_of(volume), &self.hosts[host].node) else { return };
+        let owner = usize::from(ShardId::index_of(branch, shards.count()));
+        let mut others = shards.all().iter().enumerate().filter(|(shard, _)| *shard != owner);
+        if let Some((shard, _)) = others.find(|(_, node)| node.session(branch).is_some()) {
+            self.fail(
+                "ONE",
+                format!("n{}: shard {shard} has a session of {branch}, which shard {owner} owns", host + 1),
             );
         }
     }

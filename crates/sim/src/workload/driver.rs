@@ -241,6 +241,7 @@ impl World {
         }
         let Some(v) = self.volume_of(host, run_id, export) else { return };
         let v = self.resolve_client_volume(v, host, run_id, export);
+        self.check_owning_shard(v, host);
         self.export_sized((host, run_id, export), geometry);
         let epoch = self.branch_of(v).and_then(|b| self.session_epoch(host, b));
         let standby = self.volumes[v].client(host, run_id, export).is_some_and(|c| c.standby);

@@ -8,7 +8,7 @@
 use crate::cluster::host::Input;
 use crate::cluster::net::HostIndex;
 use crate::counts::{Fault, Operator};
-use crate::workload::guest::ClientState;
+use crate::workload::guest::{Client, ClientState};
 use crate::world::{Phase, Scheduled, World};
 use meta::AdminRequest;
 use node::Event;
@@ -44,11 +44,18 @@ impl World {
         else {
             return;
         };
-        let (from, name) = (from.host, v.name.clone());
-        let host = self.other_host(from);
-        if !self.hosts[host].runs() {
-            return;
+        let host = self.other_host(from.host);
+        if self.open_standby(volume, host) {
+            self.schedule(Span::millis(1), Scheduled::Migration { volume });
         }
+    }
+
+    /// Permits a migration to `host` and opens the standby export there. Returns false if its process is down.
+    pub fn open_standby(&mut self, volume: usize, host: HostIndex) -> bool {
+        if !self.hosts[host].runs() {
+            return false;
+        }
+        let name = self.volumes[volume].name.clone();
         self.counts.operator(Operator::Migrate);
         self.submit_admin(AdminRequest::VolumeMigrate {
             name: name.clone(),
@@ -63,7 +70,25 @@ impl World {
         }
         self.trace.note(self.now, || format!("{name} opens a standby export on n{}", host + 1));
         self.input(host, run_id, Input::Event(Event::OpenExport { export, volume: name }));
-        self.schedule(Span::millis(1), Scheduled::Migration { volume });
+        true
+    }
+
+    /// Resumes a frozen guest. It continues on the standby export if that is open and no request is in flight.
+    pub fn move_to_standby(&mut self, volume: usize) {
+        let v = &mut self.volumes[volume];
+        v.frozen = false;
+        let open = |c: &Client| c.state == ClientState::Open;
+        let source = v.clients.iter().rposition(|c| open(c) && !c.displaced && c.pending_count() == 0);
+        let target = v.clients.iter().position(|c| open(c) && c.standby);
+        let Some((source, target)) = source.zip(target) else { return };
+        for c in [source, target] {
+            let c = &mut v.clients[c];
+            (c.displaced, c.standby) = (!c.displaced, !c.standby);
+        }
+        self.counts.operator(Operator::Migrated);
+        self.trace.note(self.now, || {
+            format!("the guest of {} migrated to n{}", v.name, v.clients[target].host + 1)
+        });
     }
 
     fn continue_migration(&mut self, volume: usize, standby: usize) {
@@ -78,15 +103,8 @@ impl World {
             return;
         }
         if v.frozen && v.clients[current_client].pending_count() == 0 {
-            self.counts.operator(Operator::Migrated);
-            let v = &mut self.volumes[volume];
-            v.frozen = false;
-            for c in [current_client, standby] {
-                let c = &mut v.clients[c];
-                (c.displaced, c.standby) = (!c.displaced, !c.standby);
-            }
-            let (name, from, to) = (v.name.clone(), v.clients[current_client].host, v.clients[standby].host);
-            self.trace.note(self.now, || format!("the guest of {name} migrated to n{}", to + 1));
+            let from = v.clients[current_client].host;
+            self.move_to_standby(volume);
             if self.rng.permille(150) {
                 self.take_over_on_source(volume, standby, from);
             }
@@ -115,7 +133,7 @@ impl World {
     /// Ends a migration by closing the standby export.
     pub fn end_migration(&mut self, volume: usize) {
         self.volumes[volume].frozen = false;
-        let standby = |c: &crate::workload::guest::Client| c.alive() && c.standby;
+        let standby = |c: &Client| c.alive() && c.standby;
         while let Some(i) = self.volumes[volume].clients.iter().position(standby) {
             let c = &self.volumes[volume].clients[i];
             let (host, run_id, export) = (c.host, c.run_id, c.export);

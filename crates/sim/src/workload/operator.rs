@@ -77,7 +77,7 @@ impl World {
         self.metad.state.branches().keys().flat_map(of).filter_map(row).collect()
     }
     /// Returns the snapshots that an operator can see.
-    fn visible_rows(&self) -> Vec<SnapshotRow> {
+    pub fn visible_rows(&self) -> Vec<SnapshotRow> {
         self.snapshot_rows().into_iter().filter(|r| !r.hidden).collect()
     }
 
@@ -100,7 +100,8 @@ impl World {
         }
         if !rows.is_empty() && self.rng.permille(400) {
             let row = rows[self.rng.index(rows.len())].clone();
-            self.open_reader(&row);
+            let host = self.rng.index(self.hosts.len());
+            self.open_reader(&row, host);
         }
         let many = rows.len() >= self.scenario.operator.snapshots_max;
         if many || (!rows.is_empty() && self.rng.permille(300)) {
@@ -150,7 +151,7 @@ impl World {
         number
     }
 
-    fn request_snapshot(&mut self, volumes: &[usize]) {
+    pub fn request_snapshot(&mut self, volumes: &[usize]) {
         let group = volumes.len() > 1;
         self.counts.operator(if group { Operator::Group } else { Operator::Snapshot });
         let name = format!("s{}", self.snapshots.next + 1);
@@ -243,7 +244,7 @@ impl World {
     }
 
     /// Clones the snapshot `from`, or the current state of a random volume.
-    fn request_clone(&mut self, from: Option<&SnapshotRow>) {
+    pub fn request_clone(&mut self, from: Option<&SnapshotRow>) {
         let v = from.map_or_else(|| self.random_volume(), |r| r.volume);
         let id = id(&mut self.rng);
         let snapshots = self.metad.state.snapshots();
@@ -276,7 +277,7 @@ impl World {
     }
 
     /// Flattens a random volume that has a parent, or sometimes cancels its running job.
-    fn flatten(&mut self) {
+    pub fn flatten(&mut self) {
         let tied = |v: &usize| {
             let row = self.branch_of(*v).and_then(|b| self.metad.state.branches().get(&b));
             row.is_some_and(|b| b.parent_linked)

@@ -56,9 +56,8 @@ pub struct Readers {
 const BLOCKS_PER_READ: u64 = 24;
 
 impl World {
-    /// Starts a reader of a sealed snapshot on a random host.
-    pub fn open_reader(&mut self, row: &SnapshotRow) {
-        let host = self.rng.index(self.hosts.len());
+    /// Starts a reader of a sealed snapshot.
+    pub fn open_reader(&mut self, row: &SnapshotRow, host: HostIndex) {
         if !self.hosts[host].runs() || !row.sealed {
             return;
         }

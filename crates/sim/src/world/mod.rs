@@ -19,6 +19,7 @@ use crate::cluster::host::{Clock, Host, Input, Interruption};
 use crate::cluster::metad::{Metad, MetadEvent};
 use crate::cluster::net::{ConnId, HostIndex, Net, Transit};
 use crate::counts::{Counts, Property};
+use crate::directed::Script;
 use crate::faults::FaultStep;
 use crate::faults::damage::DamageTracker;
 use crate::properties::PropertyState;
@@ -104,6 +105,10 @@ pub enum Scheduled {
     Migration {
         volume: usize,
     },
+    /// The script of a directed scenario continues, unless it has already left this position.
+    Script {
+        position: usize,
+    },
     /// Injects a randomly chosen fault.
     Fault,
     /// Injects a fault shortly after a session has started serving.
@@ -167,6 +172,7 @@ pub struct Failure {
 pub struct World {
     pub now: Time,
     pub scenario: Scenario,
+    pub script: Script,
     pub rng: Rng,
     pub queue: Queue<Scheduled>,
     pub hosts: Vec<Host>,
@@ -199,6 +205,9 @@ pub struct World {
     watched: BTreeMap<HostIndex, String>,
 }
 
+/// The virtual time at which a run starts.
+const START: Time = Time(1_000_000_000);
+
 /// More events than this at one instant indicate a livelock.
 const EVENTS_PER_INSTANT_MAX: u64 = 100_000;
 
@@ -206,15 +215,21 @@ const EVENTS_PER_INSTANT_MAX: u64 = 100_000;
 const IDLE_WAKES_MAX: u32 = 100;
 
 impl World {
-    pub fn new(scenario: Scenario, print: bool) -> World {
+    pub fn new(scenario: Scenario, script: Script, print: bool) -> World {
         let mut rng = Rng::new(scenario.seed ^ 0x5eed);
         let hosts = (0..scenario.nodes).map(|i| create_host(i, &scenario, &mut rng)).collect();
         let volumes = scenario.volumes.iter().map(|(layout, mix)| {
             let name = format!("vol{}", layout.family);
-            Volume::new(name, VolumeNumber(layout.family), *layout, mix.clone(), scenario.small_drives)
+            Volume::new(
+                name,
+                VolumeNumber(layout.family),
+                *layout,
+                mix.clone(),
+                scenario.small_drives && !scenario.data_fits,
+            )
         });
         let mut world = World {
-            now: Time(1_000_000_000),
+            now: START,
             volumes: volumes.collect(),
             keys: proto::Map::default(),
             net: Net::new(scenario.latency.net_base, scenario.latency.net_jitter, scenario.bandwidth),
@@ -238,6 +253,7 @@ impl World {
             watch: None,
             watched: BTreeMap::new(),
             scenario,
+            script,
             rng,
         };
         world.create_cluster();
@@ -257,6 +273,7 @@ impl World {
             }
             self.now = at;
             self.dispatch(event);
+            self.observe_switch();
         }
         self.counts.checked(Property::Lin, self.checker.counts.linearizable);
         self.counts.checked(Property::Eio, self.checker.counts.errors_forbidden);
@@ -329,6 +346,7 @@ impl World {
             Scheduled::Operator => self.operator_step(),
             Scheduled::OfflineOp { volume } => self.offline_op_step(volume),
             Scheduled::Migration { volume } => self.migration_step(volume),
+            Scheduled::Script { position } => self.continue_script(position),
             Scheduled::Fault => self.inject_fault(),
             Scheduled::FollowUpFault { host } => self.follow_up_fault(host),
             Scheduled::Break { conn, detect_after } => self.connection_breaks(conn, detect_after),

@@ -1,15 +1,17 @@
 //! Creates the cluster and its volumes, and advances the run to the fault and recovery phases.
 
 use crate::cluster::effects::node_of;
+use crate::cluster::net::HostIndex;
 use crate::counts::Fault;
 use crate::faults::FaultStep;
-use crate::world::{Phase, Scheduled, World};
+use crate::world::{Phase, START, Scheduled, World};
 use meta::{AdminRequest, Class, Op};
+use proto::limits::LEASE_EXPIRY_WAIT;
 use proto::{Span, Time};
 use store::FormatParams;
 
 /// The volumes must be ready by this time.
-const SETUP_DEADLINE: Time = Time(1_000_000_000 + Span::secs(60).0);
+const SETUP_DEADLINE: Time = Time(START.0 + Span::secs(60).0);
 
 impl World {
     /// Formats the drives, registers nodes and drives with metad, and schedules the processes to start.
@@ -80,6 +82,7 @@ impl World {
     pub fn next_phase(&mut self) {
         match self.phase {
             Phase::Setup => self.create_volumes(),
+            Phase::Faults if self.script.is_running() => {}
             Phase::Faults if self.all_issued() && self.faults_left == 0 => self.end_all_faults(),
             Phase::Faults if self.now.0 > self.scenario.duration.0 * 3 => self.end_all_faults(),
             _ => {}
@@ -90,7 +93,9 @@ impl World {
     /// first kills a node, once metad knows all drives to be up.
     fn prepare_creation(&mut self) -> bool {
         let Some(lead) = self.scenario.redundancy.outage_before_creation else {
-            return self.hosts.iter().all(|h| h.runs());
+            // A script needs a healthy volume, and fences that do not wait because the processes have just started.
+            let settled = !self.script.is_directed() || self.now > START + LEASE_EXPIRY_WAIT;
+            return settled && self.hosts.iter().all(|h| h.runs());
         };
         let state = &self.metad.state;
         let all_up = state.drives().iter().all(|(id, d)| !d.mounts.is_empty() && !state.drive_down(*id));
@@ -99,6 +104,13 @@ impl World {
             self.crash_for(host, downtime);
         }
         self.hosts.iter().any(|h| h.last_fault > Time::ZERO && self.now.since(h.last_fault) >= lead)
+    }
+
+    /// Returns the host on which a volume's guest must start, if the scenario cares.
+    fn first_host(&self, volume: usize) -> Option<HostIndex> {
+        let wanted = self.scenario.guest_has_replica?;
+        let holders = self.replica_hosts(volume);
+        (0..self.hosts.len()).find(|host| holders.contains(host) == wanted)
     }
 
     /// Requests the missing volumes. Once all are ready, starts the workload and schedules the faults.
@@ -125,10 +137,14 @@ impl World {
             self.surge_until = self.now + surge;
             let after_surge = |delay: Span| Span(surge.0 + delay.0);
             for volume in 0..self.volumes.len() {
-                self.schedule(Span(1), Scheduled::Attach { volume, host: None, force: false });
+                let host = self.first_host(volume);
+                self.schedule(Span(1), Scheduled::Attach { volume, host, force: false });
                 self.schedule(Span::millis(1), Scheduled::Guest { volume });
                 let layout = &self.volumes[volume].layout;
-                if self.scenario.initial_size(layout) < self.scenario.bytes_of(layout) {
+                // A directed scenario grows the volume at a step of its script.
+                if self.scenario.initial_size(layout) < self.scenario.bytes_of(layout)
+                    && !self.script.is_directed()
+                {
                     let after = Span(self.rng.below(self.scenario.duration.0 / 2));
                     self.schedule_step(after, FaultStep::Grow { volume });
                 }
@@ -136,7 +152,8 @@ impl World {
                     self.schedule(after_surge(Span::secs(1)), Scheduled::Migration { volume });
                 }
             }
-            if self.scenario.has_views() {
+            self.start_script(after_surge(Span(0)));
+            if self.scenario.operator.snapshots > 0 {
                 self.schedule(after_surge(Span::millis(20)), Scheduled::Operator);
             }
             if self.scenario.pools.is_some() {

@@ -1,29 +1,33 @@
 //! The command line and its modes: a batch of seeds, a single seed, fingerprints, and the seeded bugs.
 
+mod bugs;
+
 use clap::{Parser, ValueEnum};
-use proto::bugs::{Bug, Bugs};
-use sim::bugs;
+use proto::bugs::Bug;
 use sim::counts::{Fault, Guest};
 use sim::{Counts, Focus, Options, Outcome};
 use std::num::NonZero;
+use std::ops::Range;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::time::Instant;
 
-/// Seeds that are known to trigger each bug, one `name seed PROPERTY` per line.
-const RECORDED: &str = include_str!("../seeds.txt");
+/// The number of seeds in a batch, unless `--seeds` says otherwise.
+const SEEDS_DEFAULT: u64 = 200;
 
 /// Batches of at least this many seeds must exercise every coverage counter.
 const COVERAGE_SEEDS: u64 = 150;
 
 #[derive(Clone, Copy, ValueEnum)]
 enum BugsMode {
-    /// Search for a failing seed for every bug
+    /// Find every bug in its directed scenario
     All,
-    /// Run each bug's seed from seeds.txt, and warn if it no longer triggers the bug
-    Recorded,
-    /// Print a new seeds.txt, replacing the seeds that no longer trigger their bug
+    /// Print how many seeds of each directed scenario reach and detect its bug
+    Rates,
+    /// Run the directed scenarios without their bugs, which must pass
+    Off,
+    /// Print a new seeds.txt
     Record,
     /// List the bugs
     List,
@@ -35,12 +39,12 @@ enum BugsMode {
 #[derive(Parser)]
 #[command(name = "sim", args_override_self = true)]
 pub struct Cli {
-    /// Number of seeds to run
-    #[arg(long, value_name = "N", default_value_t = 200, value_parser = parse_number)]
-    seeds: u64,
-    /// First seed of the batch
-    #[arg(long, value_name = "SEED", default_value_t = 1, value_parser = parse_number)]
-    from: u64,
+    /// Number of seeds to run [default: 200; with --bugs, a number for each bug that suits the mode]
+    #[arg(long, value_name = "N", value_parser = parse_number)]
+    seeds: Option<u64>,
+    /// First seed [default: 1]. With --bugs all, this also ignores the seeds cached in seeds.txt
+    #[arg(long, value_name = "SEED", value_parser = parse_number)]
+    from: Option<u64>,
     /// Run only this seed
     #[arg(long, group = "mode", value_parser = parse_number)]
     seed: Option<u64>,
@@ -50,9 +54,12 @@ pub struct Cli {
     /// Check that the simulator detects the seeded bugs
     #[arg(long = "bugs", group = "mode", value_name = "MODE")]
     bugs_mode: Option<BugsMode>,
-    /// Enable one seeded bug (see --bugs list)
+    /// Enable one seeded bug (see --bugs list). With --bugs, check only this one
     #[arg(long, value_name = "NAME", value_parser = parse_bug)]
     bug: Option<Bug>,
+    /// Run the directed scenario of this seeded bug instead of random ones. The bug stays off without --bug
+    #[arg(long, value_name = "NAME", value_parser = parse_bug, conflicts_with_all = ["bugs_mode", "nodes", "focus", "shards"])]
+    scenario: Option<Bug>,
     /// Number of nodes, from 3 to 7 [default: chosen by the seed]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(3..=7))]
     nodes: Option<u8>,
@@ -96,15 +103,7 @@ impl Cli {
             (None, Some(seed)) => self.run_one(seed),
             (None, None) if self.fingerprints => self.fingerprints(),
             (None, None) => self.run_batch(),
-            (Some(BugsMode::All), _) => self.all_bugs(),
-            (Some(BugsMode::Recorded), _) => self.recorded_bugs(),
-            (Some(BugsMode::Record), _) => self.record_bugs(),
-            (Some(BugsMode::List), _) => {
-                for b in bugs::all() {
-                    println!("{:26} {}", b.name(), b.description());
-                }
-                true
-            }
+            (Some(mode), _) => self.run_bugs(mode),
         };
         if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }
@@ -119,25 +118,24 @@ impl Cli {
         ];
         flags.into_iter().find_map(|(set, focus)| set.then_some(focus)).unwrap_or_default()
     }
-    fn options(&self, bugs: Bugs) -> Options {
+    fn options(&self) -> Options {
         Options {
             nodes: self.nodes.map(usize::from),
             focus: self.focus(),
             shards: self.shards,
-            bugs,
+            bug: self.bug,
+            directed: self.scenario,
             steps: self.steps,
             fingerprint: self.fingerprints,
             watch: self.watch,
         }
     }
-    fn bugs(&self) -> Bugs {
-        self.bug.map(bugs::switches).unwrap_or_default()
-    }
-    fn replay_command(&self, seed: u64, bug: Option<Bug>) -> String {
+    fn replay_command(seed: u64, options: Options) -> String {
         let command = std::env::var("SIM_COMMAND").unwrap_or_else(|_| "sim".into());
-        let bug = bug.map(|b| format!(" --bug {}", b.name())).unwrap_or_default();
-        let nodes = self.nodes.map(|n| format!(" --nodes {n}")).unwrap_or_default();
-        let focus = match self.focus() {
+        let scenario = options.directed.map(|b| format!(" --scenario {}", b.name())).unwrap_or_default();
+        let bug = options.bug.map(|b| format!(" --bug {}", b.name())).unwrap_or_default();
+        let nodes = options.nodes.map(|n| format!(" --nodes {n}")).unwrap_or_default();
+        let focus = match options.focus {
             Focus::Any => "",
             Focus::Snapshots => " --snapshots",
             Focus::Clones => " --clones",
@@ -145,12 +143,12 @@ impl Cli {
             Focus::Full => " --full",
             Focus::Pools => " --pools",
         };
-        let shards = if self.shards { " --shards" } else { "" };
-        format!("{command} --seed {seed}{nodes}{focus}{shards}{bug} --steps")
+        let shards = if options.shards { " --shards" } else { "" };
+        format!("{command} --seed {seed}{nodes}{focus}{shards}{scenario}{bug} --steps")
     }
 
     fn run_one(&self, seed: u64) -> bool {
-        let outcome = sim::run(seed, self.options(self.bugs()));
+        let outcome = sim::run(seed, self.options());
         for line in outcome.counts.lines() {
             println!("{line}");
         }
@@ -158,39 +156,55 @@ impl Cli {
             "seed {seed}: {} steps, {} ms of virtual time, digest {:016x}",
             outcome.steps, outcome.millis, outcome.digest
         );
-        self.report(&outcome, self.bug)
+        self.report(&outcome)
     }
 
     /// Prints a seed's failure, if any, and returns whether the seed passed.
-    fn report(&self, outcome: &Outcome, bug: Option<Bug>) -> bool {
+    fn report(&self, outcome: &Outcome) -> bool {
         let Some(f) = &outcome.failure else { return true };
         println!("seed {} FAILED after {} steps: {}: {}", outcome.seed, outcome.steps, f.property, f.detail);
-        println!("  replay: {}", self.replay_command(outcome.seed, bug));
+        println!("  replay: {}", Cli::replay_command(outcome.seed, self.options()));
         false
     }
 
     /// Runs seeds on all threads; `each` receives every outcome and returns whether to continue.
-    fn each_seed(&self, from: u64, count: u64, bugs: Bugs, mut each: impl FnMut(Outcome) -> bool) {
-        let next = AtomicU64::new(from);
+    fn each_seed(&self, each: impl FnMut(Outcome) -> bool) {
+        let options = self.options();
+        self.in_parallel(self.seed_range(SEEDS_DEFAULT), |seed| sim::run(seed, options), each);
+    }
+
+    /// Returns the seeds that --from and --seeds select.
+    fn seed_range(&self, default_count: u64) -> Range<u64> {
+        let from = self.from.unwrap_or(1);
+        from..from + self.seeds.unwrap_or(default_count)
+    }
+
+    /// Calls `work` with each number on all threads; `each` receives every result and returns whether to continue.
+    fn in_parallel<T: Send>(
+        &self,
+        numbers: Range<u64>,
+        work: impl Fn(u64) -> T + Sync,
+        mut each: impl FnMut(T) -> bool,
+    ) {
+        let next = AtomicU64::new(numbers.start);
         let stop = AtomicBool::new(false);
         let (sender, receiver) = mpsc::channel();
-        let options = self.options(bugs);
         std::thread::scope(|s| {
             let threads = self.threads.or_else(|| std::thread::available_parallelism().ok());
             for _ in 0..threads.map_or(2, NonZero::get) {
-                let (sender, next, stop) = (sender.clone(), &next, &stop);
+                let (sender, next, stop, work) = (sender.clone(), &next, &stop, &work);
                 s.spawn(move || {
                     while !stop.load(Ordering::Relaxed) {
-                        let seed = next.fetch_add(1, Ordering::Relaxed);
-                        if seed >= from + count || sender.send(sim::run(seed, options)).is_err() {
+                        let number = next.fetch_add(1, Ordering::Relaxed);
+                        if number >= numbers.end || sender.send(work(number)).is_err() {
                             return;
                         }
                     }
                 });
             }
             drop(sender);
-            for outcome in &receiver {
-                if !each(outcome) {
+            for result in &receiver {
+                if !each(result) {
                     stop.store(true, Ordering::Relaxed);
                     break;
                 }
@@ -203,12 +217,12 @@ impl Cli {
         let (mut done, mut failed) = (0u64, 0u64);
         let mut counts = Counts::default();
         let (mut steps, mut millis) = (0u64, 0u64);
-        self.each_seed(self.from, self.seeds, self.bugs(), |outcome| {
+        self.each_seed(|outcome| {
             done += 1;
             counts.add(&outcome.counts);
             steps += outcome.steps;
             millis += outcome.millis;
-            if !self.report(&outcome, self.bug) {
+            if !self.report(&outcome) {
                 failed += 1;
             }
             if done % 100 == 0 {
@@ -233,7 +247,7 @@ impl Cli {
     /// Prints one line per seed. Two builds that print the same lines behave the same on those seeds.
     fn fingerprints(&self) -> bool {
         let mut outcomes = vec![];
-        self.each_seed(self.from, self.seeds, self.bugs(), |outcome| {
+        self.each_seed(|outcome| {
             outcomes.push(outcome);
             true
         });
@@ -243,7 +257,7 @@ impl Cli {
                 "seed {seed} steps {steps} trace {digest:016x} drives {drives:016x} metadata {metadata:016x}"
             );
         }
-        outcomes.iter().all(|outcome| self.report(outcome, self.bug))
+        outcomes.iter().all(|outcome| self.report(outcome))
     }
 
     fn check_coverage(&self, counts: &Counts, done: u64) -> bool {
@@ -254,116 +268,12 @@ impl Cli {
             Focus::Full => zeroes.retain(|z| *z == Guest::NoSpace.name()),
             _ => {}
         }
-        if zeroes.is_empty() || done < COVERAGE_SEEDS {
+        if zeroes.is_empty() || done < COVERAGE_SEEDS || self.scenario.is_some() {
             return true;
         }
         println!("FAILED: never exercised: {}", zeroes.join("; "));
         false
     }
-
-    fn all_bugs(&self) -> bool {
-        let mut survivors = vec![];
-        for bug in bugs::all() {
-            let start = Instant::now();
-            let mut found: Option<Outcome> = None;
-            self.each_seed(self.from, self.seeds, bugs::switches(bug), |outcome| {
-                if outcome.failure.is_some() {
-                    found = Some(outcome);
-                }
-                found.is_none()
-            });
-            let secs = start.elapsed().as_secs_f64();
-            match found {
-                Some(outcome) => {
-                    let f = outcome.failure.as_ref().map_or("", |f| f.property);
-                    println!(
-                        "{:26} seed {:<6} {f:10} {secs:6.1} s  {}",
-                        bug.name(),
-                        outcome.seed,
-                        self.replay_command(outcome.seed, Some(bug))
-                    );
-                }
-                None => {
-                    println!(
-                        "{:26} SURVIVED {} seeds ({secs:.1} s): {}",
-                        bug.name(),
-                        self.seeds,
-                        bug.description()
-                    );
-                    survivors.push(bug.name());
-                }
-            }
-        }
-        println!("{} of {} seeded bugs found", bugs::all().count() - survivors.len(), bugs::all().count());
-        survivors.is_empty()
-    }
-
-    /// Runs the recorded seeds. The failure must be of the recorded property, so that an unrelated failure
-    /// does not count as a detection.
-    ///
-    /// A seed that no longer triggers its bug only causes a warning, because any change in timing can have
-    /// that effect. A malformed line or a bug without a seed is an error.
-    fn recorded_bugs(&self) -> bool {
-        let mut passed = true;
-        for line in RECORDED.lines().filter(|l| recorded(l).is_none_or(|r| Bug::named(r.0).is_none())) {
-            println!("{line}: malformed line in seeds.txt; expected a known bug, a seed and a property");
-            passed = false;
-        }
-        for bug in bugs::all() {
-            let seeds: Vec<_> =
-                RECORDED.lines().filter_map(recorded).filter(|(name, ..)| *name == bug.name()).collect();
-            if seeds.is_empty() {
-                println!("{:26} FAILED: has no recorded seed", bug.name());
-                passed = false;
-                continue;
-            }
-            match seeds.into_iter().find(|r| self.triggers(bug, r)) {
-                Some((_, seed, property)) => println!("{:26} found by seed {seed}: {property}", bug.name()),
-                None => println!(
-                    "{:26} warning: no longer triggered; update seeds.txt with --bugs record",
-                    bug.name()
-                ),
-            }
-        }
-        passed
-    }
-    fn triggers(&self, bug: Bug, (_, seed, property): &(&str, u64, &str)) -> bool {
-        let failure = sim::run(*seed, self.options(bugs::switches(bug))).failure;
-        failure.is_some_and(|f| f.property == *property)
-    }
-
-    /// Prints a new `seeds.txt`. Each outdated seed is replaced by one that violates the same property.
-    fn record_bugs(&self) -> bool {
-        let mut passed = true;
-        for old in RECORDED.lines().filter_map(recorded) {
-            let Some(bug) = Bug::named(old.0).filter(|b| !self.triggers(*b, &old)) else {
-                println!("{} {} {}", old.0, old.1, old.2);
-                continue;
-            };
-            let mut found = None;
-            self.each_seed(self.from, self.seeds, bugs::switches(bug), |outcome| {
-                if outcome.failure.as_ref().is_some_and(|f| f.property == old.2) {
-                    found = Some(outcome.seed);
-                }
-                found.is_none()
-            });
-            match found {
-                Some(seed) => println!("{} {seed} {}", old.0, old.2),
-                None => {
-                    eprintln!("{}: none of {} seeds violates {}", old.0, self.seeds, old.2);
-                    passed = false;
-                }
-            }
-        }
-        passed
-    }
-}
-
-/// Parses a line of `seeds.txt` into the bug name, seed and property.
-fn recorded(line: &str) -> Option<(&str, u64, &str)> {
-    let mut words = line.split(' ');
-    let (name, seed, property) = (words.next()?, words.next()?.parse().ok()?, words.next()?);
-    words.next().is_none().then_some((name, seed, property))
 }
 
 /// Parses a decimal number that may contain underscores.

@@ -1,0 +1,127 @@
+//! The features that a directed scenario can add to [`Scenario::quiet`].
+
+use crate::scenario::{SURGE_BANDWIDTH, Scenario};
+use crate::workload::layout::CHUNK_BLOCKS;
+use proto::Span;
+use proto::limits::BLOCKS_PER_EXTENT;
+
+/// A property of the guest's requests or of the cluster.
+#[derive(Clone, Copy, Debug)]
+pub enum Feature {
+    /// The guest issues four times as many requests.
+    Busy,
+    /// The guest issues a quarter as many requests.
+    Calm,
+    /// Most requests cover whole extents, so that writes bypass the journal.
+    LargeRequests,
+    /// Most requests address sectors, so that writes must first read their block.
+    SubBlockWrites,
+    /// The guest keeps many requests in flight, and they are almost as long as an extent.
+    DeepQueue,
+    /// A third of the requests are discards.
+    Discards,
+    /// Most requests are reads, and they continue while a write is blocked.
+    Reads,
+    /// The guest only reads.
+    OnlyReads,
+    /// The guest flushes often, and sets FUA on many writes.
+    Flushes,
+    /// The guest never flushes.
+    NoFlushes,
+    /// The guest uses this many extents, instead of four.
+    Extents(u64),
+    /// The guest's region crosses the end of the volume, until a `Grow` step extends the volume.
+    Growth,
+    /// The volume has one copy, on the node where the guest starts.
+    OneLocalCopy,
+    /// There is a fourth node, without a replica, and the guest starts there.
+    RemoteGuest,
+    /// All volumes and clones are encrypted.
+    Encryption,
+    /// The drives are fast enough for the store to replace flushes with FUA writes.
+    FastDrives,
+    /// One node's drive has no volatile cache.
+    OneWriteThroughDrive,
+    /// The drives differ in size, and a few snapshots fill the smallest.
+    SmallDrives,
+    /// The drives just hold the guest's region. Without snapshots, no write may fail for lack of space.
+    TightDrives,
+    /// The journals are so small that checkpoints run all the time.
+    SmallJournals,
+    /// The scrubber checks each drive once per second.
+    FastScrub,
+    /// metad takes about 100 ms for each message and each commit.
+    SlowMetad,
+    /// The guest saturates a slow network before the script starts.
+    Surge,
+    /// Each process has several shards.
+    Shards,
+    /// The nodes have a read cache.
+    Cache,
+    /// The nodes have a read cache, and share its entries.
+    SharedCache,
+}
+
+impl Feature {
+    pub fn apply(self, scenario: &mut Scenario) {
+        let (layout, mix) = &mut scenario.volumes[0];
+        match self {
+            Feature::Busy => scenario.operations *= 4,
+            Feature::Calm => scenario.operations /= 4,
+            Feature::LargeRequests => mix.extents = 700,
+            Feature::Discards => mix.discard = 40,
+            Feature::Reads => (mix.read, mix.writers) = (120, 2),
+            Feature::OnlyReads => mix.writers = 0,
+            Feature::Flushes => (mix.flush, mix.fua) = (15, 300),
+            Feature::NoFlushes => mix.flush = 0,
+            Feature::Extents(count) => layout.blocks = count * u64::from(BLOCKS_PER_EXTENT),
+            Feature::Growth => {
+                layout.first = CHUNK_BLOCKS - u64::from(BLOCKS_PER_EXTENT);
+                (scenario.sizing.chunks, scenario.sizing.grows) = (2, true);
+            }
+            Feature::SubBlockWrites => mix.sub_block = 700,
+            Feature::DeepQueue => (mix.depth, mix.writers, mix.longest) = (32, 32, 15),
+            Feature::OneLocalCopy => {
+                (scenario.redundancy.copies, scenario.guest_has_replica) = (vec![1], Some(true))
+            }
+            Feature::RemoteGuest => {
+                scenario.nodes += 1;
+                scenario.drift.push(0);
+                scenario.no_cache.push(false);
+                scenario.drives.push(1);
+                scenario.guest_has_replica = Some(false);
+            }
+            Feature::Encryption => scenario.encryption = Some(1000),
+            Feature::FastDrives => {
+                scenario.latency.disk_write = Span::micros(200);
+                scenario.latency.disk_flush = Span::micros(500);
+            }
+            Feature::OneWriteThroughDrive => scenario.no_cache[0] = true,
+            Feature::SmallDrives => {
+                let least = layout.blocks / u64::from(BLOCKS_PER_EXTENT) * 3 / 2 + 8;
+                scenario.extents = (0..scenario.nodes as u64).map(|node| least + node * least / 4).collect();
+                scenario.small_drives = true;
+            }
+            Feature::TightDrives => {
+                scenario.extents = vec![layout.blocks / u64::from(BLOCKS_PER_EXTENT) + 4; scenario.nodes];
+                (scenario.small_drives, scenario.data_fits) = (true, true);
+            }
+            Feature::SmallJournals => scenario.journal = 1 << 19,
+            Feature::FastScrub => scenario.scrub = Span::secs(1),
+            Feature::SlowMetad => scenario.meta_delay = Span::millis(100),
+            Feature::Surge => {
+                (scenario.bandwidth, scenario.journal) = (Some(SURGE_BANDWIDTH), 8 << 20);
+                Feature::FastDrives.apply(scenario);
+            }
+            Feature::Shards => scenario.shards = &[2, 3, 4],
+            Feature::Cache => scenario.cache = Some(cache_settings(false)),
+            Feature::SharedCache => scenario.cache = Some(cache_settings(true)),
+        }
+    }
+}
+
+fn cache_settings(shared: bool) -> node::CacheSettings {
+    let limits =
+        cache::Limits { max_bytes: 4 << 20, max_entries: 1000, ttl: Span::secs(3600), compress: false };
+    node::CacheSettings { limits, read_ahead_bytes: 0, namespace: 0, shared }
+}
