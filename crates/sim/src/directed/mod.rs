@@ -34,8 +34,9 @@ pub struct Plan {
 }
 
 impl Plan {
-    fn new(workload: &'static [Feature], steps: &[Step]) -> Plan {
-        Plan { workload, steps: steps.to_vec(), rounds: 1, masked_by: None }
+    fn then(mut self, steps: &[Step]) -> Plan {
+        self.steps.extend(steps);
+        self
     }
 
     fn rounds(self, rounds: usize) -> Plan {

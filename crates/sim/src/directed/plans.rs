@@ -22,35 +22,25 @@ impl Plan {
     pub fn of(bug: Bug) -> Plan {
         match bug {
             // The journal and the checkpoints.
-            Bug::AckBeforeJournal => Plan::new(&[], &[WARM_UP]),
-            Bug::AckWithoutPrefix => Plan::new(&[Busy], &[SlowDrive(Peer, 1500), Wait(1500, 1500)]),
-            Bug::WritebackBeforeFlush => Plan::new(
-                &[Extents(1), NoFlushes],
-                &[Wait(800, 1000), StallFlushes(All, 300), Wait(250, 300), PowerLoss(All, 100)],
-            )
-            .rounds(3),
+            Bug::AckBeforeJournal => warm(&[]),
+            Bug::AckWithoutPrefix => cold(&[Busy]).then(&[SlowDrive(Peer, 1500), Wait(1500, 1500)]),
+            Bug::WritebackBeforeFlush => power_loss_at_the_switch(&[Extents(2), NoFlushes, Busy], 60),
             Bug::ReuseBeforeFlush => power_loss_at_the_switch(&[LargeRequests, NoFlushes], 300),
             Bug::PageAhead => power_loss_at_the_switch(&[LargeRequests, Busy, SmallJournals], 10),
             Bug::IndexEarly => power_loss_at_the_switch(&[Busy, NoFlushes, Extents(16), LargeRequests], 40),
-            Bug::LateLargeEntry => Plan::new(
-                &[LargeRequests, NoFlushes],
-                &[
-                    WARM_UP,
-                    StallLargeWrites(Others, 150),
-                    Wait(150, 150),
-                    BreakLinksUnnoticed,
-                    Wait(1300, 1300),
-                ],
-            ),
+            // The broken link cancels the stalled write. A flush would wait for it, so that nothing could overtake it.
+            Bug::LateLargeEntry => warm(&[LargeRequests, NoFlushes])
+                .then(&[StallLargeWrites(Others, 150), Wait(150, 150)])
+                .then(&[BreakLinksUnnoticed, Wait(1300, 1300)]),
             Bug::RepairOverNewer => {
-                Plan::new(&[Busy, FastScrub, SmallJournals], &[Wait(100, 300), Corrupt(Guest)]).rounds(10)
+                cold(&[Busy, FastScrub, SmallJournals]).then(&[Wait(100, 300), Corrupt(Guest)]).rounds(10)
             }
-            Bug::RefuseFreed => Plan::new(
-                &[Extents(24), TightDrives, LargeRequests, NoFlushes, Busy],
-                &[StallFlushes(All, 1200), Wait(1200, 1200)],
-            ),
+
+            // Full drives. Without flushes, large overwrites use up the free extents while others are still unwritten.
+            Bug::RefuseFreed => cold(&[Extents(24), TightDrives, LargeRequests, NoFlushes, Busy])
+                .then(&[StallFlushes(All, 1200), Wait(1200, 1200)]),
             Bug::FullReplicaStaysInSync => {
-                Plan::new(&[SmallDrives, LargeRequests, Busy], &[Wait(150, 300), Snapshot]).rounds(8)
+                cold(&[SmallDrives, LargeRequests, Busy]).then(&[Wait(150, 300), Snapshot]).rounds(8)
             }
 
             // Flushes that are skipped.
@@ -60,304 +50,219 @@ impl Plan {
             Bug::OneDurableAckForAll => {
                 power_loss_at_the_switch(&[Flushes, OneWriteThroughDrive, Extents(16)], 600)
             }
-            Bug::CloseUnflushed => Plan::new(
-                &[NoFlushes, SlowMetad, Extents(16)],
-                &[
-                    WARM_UP,
-                    Inject(Fault::CleanMove),
-                    Until(SwitchReached),
-                    Wait(150, 350),
-                    PowerLoss(Others, 100),
-                    SETTLE,
-                ],
-            ),
+            // The power fails between the detach and the next fence. If it failed everywhere, the next session would
+            // reconcile despite the clean detach.
+            Bug::CloseUnflushed => warm(&[NoFlushes, SlowMetad, Extents(16)])
+                .then(&[Inject(Fault::CleanMove), Until(SwitchReached)])
+                .then(&[Wait(150, 350), PowerLoss(Others, 100), SETTLE]),
 
-            // Replicas that may have lost writes.
-            Bug::IgnoreDoubt => Plan::new(&[NoFlushes], &[WARM_UP, PowerLoss(Peer, 100), SETTLE]).rounds(2),
-            Bug::ForgetDoubt => Plan::new(
-                &[NoFlushes],
-                &[
-                    WARM_UP,
-                    PowerLoss(Peer, 100),
-                    Partition(Peer, 600),
-                    Wait(400, 400),
-                    Kill(Peer, 50),
-                    SETTLE,
-                ],
-            ),
-            Bug::TrustFailedDrive => Plan::new(
-                &[NoFlushes, Extents(16)],
-                &[
-                    WARM_UP,
-                    CutOffMetad(Guest, 500),
-                    FailDrive(Peer),
-                    Wait(300, 400),
-                    Kill(Peer, 50),
-                    Kill(Guest, 50),
-                    SETTLE,
-                ],
-            ),
-            Bug::DoubtRaisesWatermark => Plan::new(
-                &[Extents(16)],
-                &[
-                    WARM_UP,
-                    LoseLeader(6000),
-                    PowerLoss(Peer, 100),
-                    Until(SwitchReached),
-                    Wait(1500, 2000),
-                    PowerLoss(Guest, 100),
-                    SETTLE,
-                ],
-            ),
+            // Replicas that may have lost writes. The session must not drop them before the decisive step.
+            Bug::IgnoreDoubt => warm(&[NoFlushes]).then(&[PowerLoss(Peer, 100), SETTLE]).rounds(2),
+            Bug::ForgetDoubt => warm(&[NoFlushes])
+                .then(&[PowerLoss(Peer, 100), Partition(Peer, 600)])
+                .then(&[Wait(400, 400), Kill(Peer, 50), SETTLE]),
+            Bug::TrustFailedDrive => warm(&[NoFlushes, Extents(16)])
+                .then(&[CutOffMetad(Guest, 500), FailDrive(Peer), Wait(300, 400)])
+                .then(&[Kill(Peer, 50), Kill(Guest, 50), SETTLE]),
+            Bug::DoubtRaisesWatermark => warm(&[Extents(16)])
+                .then(&[LoseLeader(6000), PowerLoss(Peer, 100), Until(SwitchReached)])
+                .then(&[Wait(1500, 2000), PowerLoss(Guest, 100), SETTLE]),
             Bug::TrustUncleanMount => lost_flushed_writes(true),
             Bug::TrustFlushesInDoubt => {
                 Plan { masked_by: Some(Bug::TrustUncleanMount), ..lost_flushed_writes(false) }
             }
 
             // Writes and reads.
-            Bug::NoRangeLock => Plan::new(&[SubBlockWrites], &[WARM_UP]),
-            Bug::ReadUnacknowledged => Plan::new(
-                &[Reads, Busy, Extents(1)],
-                &[WARM_UP, Mute(Guest, Others, 5000), Wait(200, 300), PowerLoss(Guest, 5000)],
-            ),
-            Bug::UnlockEarly => Plan::new(
-                &[Flushes, Reads, Extents(8)],
-                &[WARM_UP, StallFlushes(All, 700), Wait(400, 600), RenewSession, SETTLE],
-            )
-            .rounds(2),
-            Bug::OldConnection => Plan::new(&[Extents(1)], &[WARM_UP, BreakLinksUnnoticed, Wait(1300, 1300)]),
-            Bug::BlameDriveForNetwork => Plan::new(&[Surge], &[]),
+            Bug::NoRangeLock => warm(&[SubBlockWrites]),
+            // The guest reads writes that only the local replica has, and that replica then drops out.
+            Bug::ReadUnacknowledged => warm(&[Reads, Busy, Extents(1)]).then(&[
+                Mute(Guest, Others, 5000),
+                Wait(200, 300),
+                PowerLoss(Guest, 5000),
+            ]),
+            // FUA writes wait for their flush while newer writes complete. The next session retries them.
+            Bug::UnlockEarly => warm(&[Flushes, Reads, Extents(8)])
+                .then(&[StallFlushes(All, 700), Wait(400, 600), RenewSession, SETTLE])
+                .rounds(2),
+            Bug::OldConnection => warm(&[Extents(1)]).then(&[BreakLinksUnnoticed, Wait(1300, 1300)]),
+            Bug::BlameDriveForNetwork => cold(&[Surge]),
 
             // Membership.
-            Bug::ForgetStale => Plan::new(&[SlowMetad], &[WARM_UP, Kill(Peer, 3000), Wait(3000, 3000)]),
-            Bug::DropWithoutEvidence => {
-                Plan::new(&[Calm], &[WARM_UP, Partition(Guest, 4000), Wait(4000, 4000)])
-            }
-            Bug::CountProposed => Plan::new(
-                &[SlowMetad],
-                &[Kill(Peer, 5000), Kill(OtherPeer, 9000), Wait(5000, 5000), Until(SwitchReached), SETTLE],
-            ),
+            Bug::ForgetStale => warm(&[SlowMetad]).then(&[Kill(Peer, 3000), Wait(3000, 3000)]),
+            Bug::DropWithoutEvidence => warm(&[Calm]).then(&[Partition(Guest, 4000), Wait(4000, 4000)]),
+            // One replica is left in-sync, and the promotion of a second one is undecided.
+            Bug::CountProposed => cold(&[SlowMetad])
+                .then(&[Kill(Peer, 5000), Kill(OtherPeer, 9000)])
+                .then(&[Until(ResyncStarted), Until(SwitchReached), SETTLE]),
             Bug::TakeErrorAsUnchanged => {
-                resync(&[], &[Inject(Fault::ResponseLost), Until(SwitchReached), SETTLE])
+                resync(&[]).then(&[Inject(Fault::ResponseLost), Until(SwitchReached), SETTLE])
             }
-            Bug::ApplyOldConfiguration => Plan::new(
-                &[Calm],
-                &[
-                    Inject(Fault::CommandDuplicated),
-                    Kill(Peer, 3000),
-                    Wait(2000, 2000),
-                    Inject(Fault::CommandDuplicated),
-                    Wait(3000, 3000),
-                ],
-            ),
-            Bug::ApplyOldEpoch => Plan::new(
-                &[],
-                &[
-                    Inject(Fault::CommandLate),
-                    Kill(OtherPeer, 450),
-                    Wait(400, 450),
-                    Takeover(Peer, 100),
-                    Wait(1500, 1500),
-                ],
-            )
-            .rounds(3),
-            Bug::DetachOldEpoch => {
-                Plan::new(&[Calm], &[Inject(Fault::CommandDuplicated), Inject(Fault::CleanMove), SETTLE])
-                    .rounds(3)
-            }
+            Bug::ApplyOldConfiguration => cold(&[Calm])
+                .then(&[Inject(Fault::CommandDuplicated), Kill(Peer, 3000), Wait(2000, 2000)])
+                .then(&[Inject(Fault::CommandDuplicated), Wait(3000, 3000)]),
+            // The old session's drop commits late. The replica is back by then, so the new session keeps it.
+            Bug::ApplyOldEpoch => cold(&[])
+                .then(&[Inject(Fault::CommandLate), Kill(OtherPeer, 450), Wait(400, 450)])
+                .then(&[Takeover(Peer, 100), Wait(1500, 1500)])
+                .rounds(3),
+            Bug::DetachOldEpoch => cold(&[Calm])
+                .then(&[Inject(Fault::CommandDuplicated), Inject(Fault::CleanMove), SETTLE])
+                .rounds(3),
 
             // Resync.
-            Bug::PromoteEarly => resync(
-                &[NoFlushes],
-                &[Until(SwitchReached), StallFlushes(All, 500), Wait(20, 200), PowerLoss(All, 100), SETTLE],
-            ),
-            Bug::FetchOverNewer | Bug::ListEarly => resync(&[], &[SlowDrive(All, 1000), Wait(1500, 1500)]),
-            Bug::ReplayFetchOverNewer => resync(
-                &[],
-                &[SlowDrive(All, 2000), Until(SwitchReached), Wait(200, 500), Kill(Peer, 50), SETTLE],
-            ),
-            Bug::EqualVersions => resync(
-                &[RemoteGuest, Extents(16)],
-                &[Mute(Peer, Others, 600), Wait(500, 500), Kill(Peer, 50), Until(ResyncStarted), SETTLE],
-            ),
-            Bug::KeepAbsent => resync(&[Discards, LargeRequests], &[SETTLE]),
-            Bug::KeepAttempt => {
-                resync(&[Extents(128), Busy], &[SlowDrive(All, 1200), Wait(400, 900), Snapshot, SETTLE])
+            Bug::FetchOverNewer | Bug::ListEarly => {
+                resync(&[]).then(&[SlowDrive(All, 1000), Wait(1500, 1500)])
             }
-            Bug::FlushMissesTarget => resync(
-                &[Flushes],
-                &[Until(SwitchReached), StallFlushes(Peer, 500), Wait(100, 400), PowerLoss(All, 100), SETTLE],
-            ),
+            Bug::ReplayFetchOverNewer => resync(&[])
+                .then(&[SlowDrive(All, 2000), Until(SwitchReached)])
+                .then(&[Wait(200, 500), Kill(Peer, 50), SETTLE]),
+            // The first attempt cannot reach its source, but the guest's writes give the target the newest versions.
+            Bug::EqualVersions => resync(&[RemoteGuest, Extents(16)])
+                .then(&[Mute(Peer, Others, 600), Wait(500, 500)])
+                .then(&[Kill(Peer, 50), Until(ResyncStarted), SETTLE]),
+            Bug::KeepAbsent => resync(&[Discards, LargeRequests]).then(&[SETTLE]),
+            // More extents differ than the target fetches at once, and the snapshot aborts the attempt.
+            Bug::KeepAttempt => {
+                resync(&[Extents(128), Busy]).then(&[SlowDrive(All, 1200), Wait(400, 900), Snapshot, SETTLE])
+            }
+            Bug::PromoteEarly => resync(&[NoFlushes])
+                .then(&[Until(SwitchReached), StallFlushes(All, 500)])
+                .then(&[Wait(20, 200), PowerLoss(All, 100), SETTLE]),
+            Bug::FlushMissesTarget => resync(&[Flushes])
+                .then(&[Until(SwitchReached), StallFlushes(Peer, 500)])
+                .then(&[Wait(100, 400), PowerLoss(All, 100), SETTLE]),
 
             // Fences and leases.
-            Bug::SkipEpochCheck => fence_with_writes_in_flight(&[], &[]),
+            Bug::SkipEpochCheck => warm(&[]).fence_with_writes_in_flight(),
             Bug::ReportUndrained => {
-                fence_with_writes_in_flight(&[LargeRequests], &[StallLargeWrites(All, 300)])
+                warm(&[LargeRequests]).then(&[StallLargeWrites(All, 300)]).fence_with_writes_in_flight()
             }
-            Bug::CheckBeforeQueue => fence_with_writes_in_flight(
-                &[DeepQueue, Busy, Extents(32), SmallJournals],
-                &[SlowDrive(All, 1500)],
-            ),
-            Bug::EpochUnflushed => Plan::new(
-                &[Calm, NoFlushes],
-                &[
-                    WARM_UP,
-                    StallFlushes(OtherPeer, 400),
-                    Takeover(Peer, 1),
-                    Wait(200, 300),
-                    PowerLoss(OtherPeer, 50),
-                    Partition(OtherPeer, 1000),
-                    SETTLE,
-                ],
-            ),
-            Bug::FenceBeforeLease => unnoticed_takeover(&[RemoteGuest], &[Partition(Guest, 4000)]),
-            Bug::LeaseThroughRestart => unnoticed_takeover(
-                &[RemoteGuest],
-                &[Partition(Guest, 4000), Kill(Others, 50), Wait(100, 100)],
-            ),
-            Bug::NoLeaseCheck => unnoticed_takeover(&[Reads, Calm], &[Partition(Guest, 7000)]),
-            Bug::ShareWithOutdatedPeer => Plan::new(
-                &[OnlyReads],
-                &[
-                    OpenStandby,
-                    WARM_UP,
-                    PauseGuest,
-                    Wait(200, 200),
-                    CutOffMetad(Peer, 2000),
-                    MoveToStandby,
-                    Kill(Guest, 50),
-                    Wait(100, 100),
-                    Takeover(Guest, 2000),
-                    Wait(2000, 2000),
-                ],
-            ),
+            // The fence must overtake more writes than fit into its own batch.
+            Bug::CheckBeforeQueue => warm(&[DeepQueue, Busy, Extents(32), SmallJournals])
+                .then(&[SlowDrive(All, 1500)])
+                .fence_with_writes_in_flight(),
+            // The partition keeps the session from fencing the drive again before the check sees its epoch.
+            Bug::EpochUnflushed => warm(&[Calm, NoFlushes])
+                .then(&[StallFlushes(OtherPeer, 400), Takeover(Peer, 1), Wait(200, 300)])
+                .then(&[PowerLoss(OtherPeer, 50), Partition(OtherPeer, 1000), SETTLE]),
+            Bug::FenceBeforeLease => {
+                warm(&[RemoteGuest]).then(&[Partition(Guest, 4000)]).unnoticed_takeover()
+            }
+            Bug::LeaseThroughRestart => warm(&[RemoteGuest])
+                .then(&[Partition(Guest, 4000), Kill(Others, 50), Wait(100, 100)])
+                .unnoticed_takeover(),
+            Bug::NoLeaseCheck => warm(&[Reads, Calm]).then(&[Partition(Guest, 7000)]).unnoticed_takeover(),
+            // The migrated guest still reads through its old node, where a new guest then starts.
+            Bug::ShareWithOutdatedPeer => warm(&[OnlyReads])
+                .then(&[OpenStandby, Wait(200, 200), PauseGuest, Wait(200, 200), MoveToStandby])
+                .then(&[CutOffMetad(Peer, 2000), Kill(Guest, 50), Wait(100, 100)])
+                .then(&[Takeover(Guest, 2000), Wait(2000, 2000)]),
 
             // Reconciliation.
-            Bug::ForgetDiscards => fence_with_writes_in_flight(&[Discards, Extents(16), Busy], &[]),
-            Bug::ServeBeforeFlush => interrupted_writes(&[], &[]),
-            Bug::ReconcileIntoNew => interrupted_writes(&[], &[Snapshot, Wait(10, 50)]),
+            Bug::ForgetDiscards => warm(&[Discards, Extents(16), Busy]).fence_with_writes_in_flight(),
+            Bug::ServeBeforeFlush => interrupted_writes(&[]),
+            Bug::ReconcileIntoNew => interrupted_writes(&[Snapshot, Wait(10, 50)]),
+            // With only one replica that has kept its power, the other two take part in the reconciliation.
             Bug::ReconcileLowest => {
-                Plan::new(&[NoFlushes], &[WARM_UP, PowerLoss(Guest, 100), PowerLoss(Peer, 100), SETTLE])
-                    .rounds(2)
+                warm(&[NoFlushes]).then(&[PowerLoss(Guest, 100), PowerLoss(Peer, 100), SETTLE]).rounds(2)
             }
 
             // Snapshots and clones.
-            Bug::WriteIntoSealed | Bug::SupersedeSealed | Bug::FreeRetained => snapshots(&[]),
-            Bug::LateListFrees => Plan::new(
-                &[LargeRequests],
-                &[
-                    Snapshot,
-                    WARM_UP,
-                    CutOffMetad(Peer, 2500),
-                    Snapshot,
-                    Wait(300, 500),
-                    Snapshot,
-                    Wait(300, 500),
-                    Kill(Peer, 50),
-                    SETTLE,
-                ],
-            ),
-            Bug::DropHidingZero => snapshots(&[Discards, LargeRequests]),
-            Bug::ServeIncomplete => Plan::new(
-                &[],
-                &[WARM_UP, Partition(Peer, 5000), Wait(3000, 3000), Snapshot, Wait(2000, 2000)],
-            ),
-            Bug::SealMissesWrite => Plan::new(&[], &[SlowDrive(Peer, 1000), WARM_UP, Snapshot]).rounds(3),
+            Bug::WriteIntoSealed | Bug::SupersedeSealed | Bug::FreeRetained => {
+                warm(&[]).then(&[Snapshot, SETTLE]).rounds(2)
+            }
+            Bug::DropHidingZero => warm(&[Discards, LargeRequests]).then(&[Snapshot, SETTLE]).rounds(2),
+            // The drive misses two lists, and its next mount collects garbage according to the old one.
+            Bug::LateListFrees => cold(&[LargeRequests])
+                .then(&[Snapshot, WARM_UP, CutOffMetad(Peer, 2500)])
+                .then(&[Snapshot, Wait(300, 500), Snapshot, Wait(300, 500)])
+                .then(&[Kill(Peer, 50), SETTLE]),
+            Bug::ServeIncomplete => {
+                warm(&[]).then(&[Partition(Peer, 5000), Wait(3000, 3000), Snapshot, Wait(2000, 2000)])
+            }
+            Bug::SealMissesWrite => cold(&[]).then(&[SlowDrive(Peer, 1000), WARM_UP, Snapshot]).rounds(3),
             Bug::SealLeavesAttempt => {
-                resync(&[], &[SlowDrive(Peer, 1000), Wait(0, 200), Snapshot, Wait(1500, 1500)])
+                resync(&[]).then(&[SlowDrive(Peer, 1000), Wait(0, 200), Snapshot, Wait(1500, 1500)])
             }
-            Bug::ParentHead => Plan::new(&[Reads], &[WARM_UP, CloneVolume, SETTLE]),
-            Bug::OwnKeyForParent => Plan::new(&[Reads, Encryption], &[WARM_UP, CloneVolume, SETTLE]),
-            Bug::DetachUnderSnapshot => Plan::new(
-                &[],
-                &[WARM_UP, CloneVolume, Wait(200, 300), Snapshot, Wait(200, 300), Flatten, SETTLE],
-            ),
-            Bug::GrowBeforeSizeRecorded => Plan::new(
-                &[Growth],
-                &[
-                    WARM_UP,
-                    BackUpMetadata,
-                    Grow,
-                    Until(SwitchReached),
-                    Wait(100, 300),
-                    RestoreMetadata,
-                    Kill(Guest, 50),
-                    SETTLE,
-                ],
-            ),
+            Bug::ParentHead => warm(&[Reads]).then(&[CloneVolume, SETTLE]),
+            Bug::OwnKeyForParent => warm(&[Reads, Encryption]).then(&[CloneVolume, SETTLE]),
+            Bug::DetachUnderSnapshot => {
+                warm(&[]).then(&[CloneVolume, Wait(200, 300), Snapshot, Wait(200, 300), Flatten, SETTLE])
+            }
 
-            // Shards.
+            // Metadata loss.
+            Bug::GrowBeforeSizeRecorded => warm(&[Growth])
+                .then(&[BackUpMetadata, Grow, Until(SwitchReached), Wait(100, 300)])
+                .then(&[RestoreMetadata, Kill(Guest, 50), SETTLE]),
+
+            // Shards. With a second copy, the old session would lose that node's lease and stop anyway.
+            Bug::NoLeaseFromSibling => warm(&[Shards, OneLocalCopy, Calm]).unnoticed_takeover(),
             Bug::AttachOnAnyShard => {
-                Plan::new(&[Shards, Calm], &[Inject(Fault::CleanMove), WARM_UP]).rounds(2)
+                cold(&[Shards, Calm]).then(&[Inject(Fault::CleanMove), WARM_UP]).rounds(2)
             }
-            Bug::NoLeaseFromSibling => unnoticed_takeover(&[Shards, OneLocalCopy, Calm], &[]),
 
             // The read cache.
-            Bug::CacheIgnoresGeneration => remote_readers(&[RemoteGuest, Cache], &[]),
-            Bug::SharedNameWithoutGeneration => remote_readers(&[RemoteGuest, SharedCache], &[]),
-            Bug::CacheKeepsBadBlock => remote_readers(&[RemoteGuest, Cache, LargeRequests], &[Corrupt(Peer)]),
+            Bug::CacheIgnoresGeneration => remote_reader(&[RemoteGuest, Cache], &[]),
+            Bug::SharedNameWithoutGeneration => remote_reader(&[RemoteGuest, SharedCache], &[]),
+            Bug::CacheKeepsBadBlock => remote_reader(&[RemoteGuest, Cache, LargeRequests], &[Corrupt(Peer)]),
         }
+    }
+
+    /// Another guest takes the volume, and metad cannot tell the old session.
+    fn unnoticed_takeover(self) -> Plan {
+        self.then(&[CutOffMetad(Guest, 7000), Takeover(Peer, 7000), Wait(6000, 6000)])
+    }
+
+    /// Another guest takes the volume while the old session's writes to `OtherPeer` are held back. They arrive after the
+    /// old lease has expired.
+    fn fence_with_writes_in_flight(self) -> Plan {
+        self.then(&[Mute(Guest, OtherPeer, 3800), Wait(100, 300), Takeover(Peer, 4000), Wait(4000, 4000)])
     }
 }
 
-/// All hosts lose power at most `within` milliseconds after one of them has reached the switch. No new flush completes
-/// in between.
+/// Starts a plan whose steps begin as soon as the guest is attached.
+fn cold(workload: &'static [Feature]) -> Plan {
+    Plan { workload, steps: Vec::new(), rounds: 1, masked_by: None }
+}
+
+/// Starts a plan in which the guest runs undisturbed for a while.
+fn warm(workload: &'static [Feature]) -> Plan {
+    cold(workload).then(&[WARM_UP])
+}
+
+/// Starts a plan in which `Peer` is down until its replica is stale. Further steps follow when its resync has started.
+fn resync(workload: &'static [Feature]) -> Plan {
+    warm(workload).then(&[Kill(Peer, 1500), Until(ResyncStarted)])
+}
+
+/// All hosts lose power at most `within` milliseconds after the switch was reached. No new flush completes in between.
 fn power_loss_at_the_switch(workload: &'static [Feature], within: u64) -> Plan {
-    Plan::new(
-        workload,
-        &[
-            WARM_UP,
-            Until(SwitchReached),
-            StallFlushes(All, within),
-            Wait(within / 4, within),
-            PowerLoss(All, 100),
-            SETTLE,
-        ],
-    )
-    .rounds(2)
+    warm(workload)
+        .then(&[Until(SwitchReached), StallFlushes(All, within)])
+        .then(&[Wait(within / 4, within), PowerLoss(All, 100), SETTLE])
+        .rounds(2)
 }
 
 /// The drive on the guest's host loses writes that it has reported as flushed.
 fn lost_flushed_writes(everywhere: bool) -> Plan {
-    Plan::new(
-        &[Flushes, Extents(16)],
-        &[WARM_UP, IgnoreFlushes, Wait(1000, 1500), LoseFlushedWrites { everywhere }, SETTLE],
-    )
-}
-
-/// `Peer` is down until its replica is stale. `then` follows when its resync has started.
-fn resync(workload: &'static [Feature], then: &[Step]) -> Plan {
-    Plan::new(workload, &[&[WARM_UP, Kill(Peer, 1500), Until(ResyncStarted)], then].concat())
-}
-
-/// After `first`, another guest takes the volume, and metad cannot tell the old session.
-fn unnoticed_takeover(workload: &'static [Feature], first: &[Step]) -> Plan {
-    Plan::new(
-        workload,
-        &[&[WARM_UP, CutOffMetad(Guest, 7000)], first, &[Takeover(Peer, 7000), Wait(6000, 6000)]].concat(),
-    )
-}
-
-/// After `first`, another guest takes the volume while the old session's writes to `OtherPeer` are held back. They arrive
-/// when the old lease has expired.
-fn fence_with_writes_in_flight(workload: &'static [Feature], first: &[Step]) -> Plan {
-    let takeover = [Mute(Guest, OtherPeer, 3800), Wait(100, 300), Takeover(Peer, 4000), Wait(4000, 4000)];
-    Plan::new(workload, &[&[WARM_UP], first, &takeover].concat())
+    warm(&[Flushes, Extents(16)]).then(&[
+        IgnoreFlushes,
+        Wait(1000, 1500),
+        LoseFlushedWrites { everywhere },
+        SETTLE,
+    ])
 }
 
 /// After `last`, the session dies while `Peer` lacks writes that the other replicas have.
-fn interrupted_writes(workload: &'static [Feature], last: &[Step]) -> Plan {
-    let lag = [WARM_UP, Mute(Guest, Peer, 400), Wait(100, 200)];
-    Plan::new(workload, &[&lag, last, &[Kill(Guest, 50), Kill(Peer, 50), SETTLE]].concat()).rounds(2)
-}
-
-/// The guest keeps writing between snapshots.
-fn snapshots(workload: &'static [Feature]) -> Plan {
-    Plan::new(workload, &[WARM_UP, Snapshot, SETTLE]).rounds(2)
+fn interrupted_writes(last: &[Step]) -> Plan {
+    warm(&[])
+        .then(&[Mute(Guest, Peer, 400), Wait(100, 200)])
+        .then(last)
+        .then(&[Kill(Guest, 50), Kill(Peer, 50), SETTLE])
+        .rounds(2)
 }
 
 /// The guest's host reads a series of snapshots, each after `first`.
-fn remote_readers(workload: &'static [Feature], first: &[Step]) -> Plan {
-    let take = [Wait(200, 400), Snapshot, Wait(200, 300)];
-    Plan::new(workload, &[&take, first, &[ReadSnapshot(Guest), Wait(100, 100)]].concat()).rounds(3)
+fn remote_reader(workload: &'static [Feature], first: &[Step]) -> Plan {
+    warm(workload).then(&[Snapshot, Wait(200, 300)]).then(first).then(&[ReadSnapshot(Guest)]).rounds(3)
 }
