@@ -111,13 +111,22 @@ pub type Rpc = ClusterServiceClient<Channel>;
 pub type RpcResult<T> = Result<Response<T>, Status>;
 
 /// A summary of the failed attempts of one request.
-#[derive(Default)]
 struct Attempts {
+    start: Instant,
+    /// When the metads are next asked for their state.
+    survey_at: Instant,
     /// Whether any attempt reached a metad, or may have.
     reached_metad: bool,
 
     /// Set once an attempt got no response. A later failure cannot prove that this attempt had no effect.
     unknown_cause: Option<String>,
+}
+
+impl Attempts {
+    fn new() -> Attempts {
+        let start = Instant::now();
+        Attempts { start, survey_at: start + SURVEY_INTERVAL, reached_metad: false, unknown_cause: None }
+    }
 }
 
 /// The known metads and the connections to them.
@@ -222,47 +231,66 @@ impl Control {
         request: R,
         method: impl AsyncFn(&mut Rpc, R) -> RpcResult<T>,
     ) -> Result<T, ControlError> {
-        let start = Instant::now();
-        let mut attempts = Attempts::default();
-        let mut survey_at = start + SURVEY_INTERVAL;
+        // This function is compiled once for each kind of request, so the decisions are in the two below.
+        let mut attempts = Attempts::new();
         loop {
-            let (address, mut rpc) = self.presumed_leader()?;
-            let limit = if attempts.reached_metad { Duration::MAX } else { UNREACHABLE_TIMEOUT };
-            let remaining = self.timeout.min(limit).saturating_sub(start.elapsed());
-            if remaining.is_zero() || Instant::now() >= survey_at {
-                let endpoints = self.directory().endpoints.clone();
-                let survey = Survey::take(endpoints.clone(), self.tls.as_ref()).await;
-                survey_at = Instant::now() + SURVEY_INTERVAL;
-                if let Some(error) = survey.verdict(attempts.unknown_cause.is_some()) {
-                    return Err(error);
-                }
-                if remaining.is_zero() {
-                    let (endpoints, state) = (endpoints.join(","), survey.describe());
-                    return Err(match attempts.unknown_cause {
-                        Some(cause) => ControlError::OutcomeUnknown { cause: format!("{cause}; {state}") },
-                        None => ControlError::Unreachable { endpoints, cause: state },
-                    });
-                }
-            }
-            let response = method(&mut rpc, request.clone());
-            let mut leader = None;
-            match attempt(&address, self.attempt_timeout.min(remaining), response).await {
+            let (address, mut rpc, timeout) = self.prepare_attempt(&mut attempts).await?;
+            match attempt(&address, timeout, method(&mut rpc, request.clone())).await {
                 Ok(response) => return Ok(response),
-                Err(Failure::Refused(detail)) => return Err(ControlError::Refused(detail)),
-                Err(Failure::Unreachable(_)) => {}
-                Err(Failure::NotLeader(redirect)) => {
-                    attempts.reached_metad = true;
-
-                    leader = redirect;
-                }
-                Err(Failure::OutcomeUnknown(cause)) => {
-                    attempts.reached_metad = true;
-                    attempts.unknown_cause = Some(cause);
-                }
+                Err(failure) => self.handle_failure(&mut attempts, &address, failure).await?,
             }
-            self.advance(&address, leader);
-            tokio::time::sleep(RETRY_INTERVAL).await;
         }
+    }
+
+    /// Returns the address, the client and the timeout of the next attempt, or fails if the call should give up.
+    async fn prepare_attempt(
+        &self,
+        attempts: &mut Attempts,
+    ) -> Result<(String, Rpc, Duration), ControlError> {
+        let (address, rpc) = self.presumed_leader()?;
+        let limit = if attempts.reached_metad { Duration::MAX } else { UNREACHABLE_TIMEOUT };
+        let remaining = self.timeout.min(limit).saturating_sub(attempts.start.elapsed());
+        if remaining.is_zero() || Instant::now() >= attempts.survey_at {
+            let endpoints = self.directory().endpoints.clone();
+            let survey = Survey::take(endpoints.clone(), self.tls.as_ref()).await;
+            attempts.survey_at = Instant::now() + SURVEY_INTERVAL;
+            if let Some(error) = survey.verdict(attempts.unknown_cause.is_some()) {
+                return Err(error);
+            }
+            if remaining.is_zero() {
+                let state = survey.describe();
+                return Err(match &attempts.unknown_cause {
+                    Some(cause) => ControlError::OutcomeUnknown { cause: format!("{cause}; {state}") },
+                    None => ControlError::Unreachable { endpoints: endpoints.join(","), cause: state },
+                });
+            }
+        }
+        Ok((address, rpc, self.attempt_timeout.min(remaining)))
+    }
+
+    /// Fails if the metad at `address` has refused the request. Otherwise waits until the next attempt is due.
+    async fn handle_failure(
+        &self,
+        attempts: &mut Attempts,
+        address: &str,
+        failure: Failure,
+    ) -> Result<(), ControlError> {
+        let mut leader = None;
+        match failure {
+            Failure::Refused(detail) => return Err(ControlError::Refused(detail)),
+            Failure::Unreachable(_) => {}
+            Failure::NotLeader(redirect) => {
+                attempts.reached_metad = true;
+                leader = redirect;
+            }
+            Failure::OutcomeUnknown(cause) => {
+                attempts.reached_metad = true;
+                attempts.unknown_cause = Some(cause);
+            }
+        }
+        self.advance(address, leader);
+        tokio::time::sleep(RETRY_INTERVAL).await;
+        Ok(())
     }
 
     fn directory(&self) -> MutexGuard<'_, Directory> {

@@ -32,6 +32,7 @@ use crate::error::{CliError, INTERRUPTED, Result};
 use crate::output::Output;
 use clap::{CommandFactory, Parser, Subcommand};
 use serde_json::json;
+use std::pin::Pin;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -232,6 +233,11 @@ pub fn runtime() -> Result<Runtime> {
 ///
 /// A signal drops the handler's future instead of killing the process, so destructors can clean up.
 pub fn block_on<T>(handler: impl Future<Output = Result<T>>) -> Result<T> {
+    // With the handler's type erased, the runtime is compiled once for each `T` instead of once for each command.
+    block_on_erased(std::pin::pin!(handler))
+}
+
+fn block_on_erased<T>(handler: Pin<&mut dyn Future<Output = Result<T>>>) -> Result<T> {
     runtime()?.block_on(async {
         let mut terminate =
             signal(SignalKind::terminate()).map_err(|e| CliError::io("signal handling", &e))?;
