@@ -81,7 +81,11 @@ pub fn check_endpoints(key: &str, endpoints: &[String]) -> Result<(), String> {
 /// # Errors
 /// Fails if the filter's syntax is invalid.
 pub fn check_log_filter(filter: &str) -> Result<(), String> {
-    let parsed = tracing_subscriber::EnvFilter::try_new(filter);
+    // The parser would take a directive for a span, such as `node[flush]=debug`, for a target that never matches.
+    if filter.contains('[') {
+        return Err("log: a log filter can name only targets and levels, as in `info,node=debug`".into());
+    }
+    let parsed = crate::logging::parse_filter(filter);
     parsed.map(drop).map_err(|error| format!("log: invalid log filter: {error}"))
 }
 

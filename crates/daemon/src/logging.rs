@@ -15,8 +15,9 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Metadata, Subscriber};
+use tracing_subscriber::filter::{ParseError, Targets};
 use tracing_subscriber::layer::{Context, SubscriberExt};
-use tracing_subscriber::{EnvFilter, Layer, Registry, reload};
+use tracing_subscriber::{Layer, Registry, reload};
 
 /// Number of lines that one log statement may emit in a burst.
 const BURST: u32 = 20;
@@ -45,21 +46,27 @@ pub fn set_node_names(names: impl IntoIterator<Item = (String, String)>) {
 
 /// A handle that changes the log filter of the running process.
 #[derive(Clone)]
-pub struct FilterHandle(reload::Handle<EnvFilter, Registry>);
+pub struct FilterHandle(reload::Handle<Targets, Registry>);
 
 impl FilterHandle {
     /// Replaces the filter. An invalid filter is ignored, since loading the configuration has already
     /// validated it.
     pub fn set(&self, filter: &str) {
-        if let Ok(filter) = EnvFilter::try_new(filter) {
+        if let Ok(filter) = parse_filter(filter) {
             let _ = self.0.reload(filter);
         }
     }
 }
 
-/// Installs the process-wide logger. `filter` uses the syntax of [`EnvFilter`].
+/// Parses a filter in the syntax of [`Targets`], such as `info,openraft=off`. Spaces and empty items are ignored.
+pub(crate) fn parse_filter(filter: &str) -> Result<Targets, ParseError> {
+    let items = Vec::from_iter(filter.split(',').map(str::trim).filter(|item| !item.is_empty()));
+    items.join(",").parse()
+}
+
+/// Installs the process-wide logger. `filter` uses the syntax of [`Targets`].
 pub fn start(filter: &str, format: LogFormat) -> FilterHandle {
-    let (filter, handle) = reload::Layer::new(EnvFilter::new(filter));
+    let (filter, handle) = reload::Layer::new(parse_filter(filter).unwrap_or_default());
     let layer = LineLayer { format, limits: Mutex::default(), out: Mutex::new(Stderr::from_environment()) };
     let subscriber = Registry::default().with(filter).with(layer);
     // This fails only if a logger is already installed, which happens in tests. That logger stays in place.
