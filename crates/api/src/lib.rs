@@ -35,7 +35,7 @@ pub mod tokens;
 /// Generated messages, clients and servers of the `blockd.v1` package.
 #[allow(missing_docs, clippy::all, clippy::pedantic, clippy::restriction, reason = "generated code")]
 pub mod v1 {
-    tonic::include_proto!("blockd.v1");
+    include!("../generated/blockd.v1.rs");
 }
 
 /// Maximum size of a control-plane message, in bytes.

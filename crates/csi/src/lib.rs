@@ -31,7 +31,7 @@ pub use server::{Arguments, run};
 /// The messages, servers and clients generated from `csi.proto`.
 #[allow(missing_docs, clippy::all, clippy::pedantic, clippy::restriction, reason = "generated code")]
 pub mod v1 {
-    tonic::include_proto!("csi.v1");
+    include!("../generated/csi.v1.rs");
 }
 
 /// The result of a call, or of a step whose error is the call's.

@@ -1,0 +1,4 @@
+//! Checks of the repository as a whole.
+
+mod doc_links;
+mod generated;
