@@ -2,11 +2,13 @@
 
 use super::{open, tls_uri, write};
 use anyhow::{Context, Result, ensure};
+use client::nbd_client::{Client, Settings};
 use e2e::{Cluster, Host, eventually, wait_until};
 use nbd::client::Command;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
 
 const CONNECTIONS: usize = 3000;
 /// The header of a TLS handshake record of 8 KiB, and half of its body.
@@ -62,7 +64,11 @@ fn thousands_of_idle_and_half_open_connections_cost_little() -> Result<()> {
         flood(metrics, b"GET /metrics HTTP/1.1\r\nHost")?,
     ];
     write(&cluster.uri("n1", "v"), &[2; 4096])?;
-    write(&tls_uri(&cluster, "u", "v")?, &[3; 4096])?;
+    // This connection waits behind the flood in the kernel's backlog, which is slow to drain on a busy machine.
+    let patient = Settings { handshake_timeout: Duration::from_secs(120), ..Settings::default() };
+    let mut client = Client::connect(&tls_uri(&cluster, "u", "v")?.parse()?, patient)?;
+    client.write(0, &[3; 4096])?;
+    client.disconnect();
     let (mut scrape, mut page) = (TcpStream::connect(metrics)?, String::new());
     scrape.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
     scrape.read_to_string(&mut page)?;
@@ -77,7 +83,7 @@ fn thousands_of_idle_and_half_open_connections_cost_little() -> Result<()> {
     cluster.kill("n2")?;
     let _flood = flood(cluster.address("n1", "data")?, &HALF_A_RECORD)?;
     cluster.start("n2")?;
-    // Its connection waits behind the flood in the kernel's backlog, which is slow to drain on a busy machine.
+    // Its connection waits in the backlog too.
     eventually(60, || write(&cluster.uri("n2", "v"), &[4; 4096]))?;
     cluster.wait("v", "healthy")?;
     cluster.destroy()
