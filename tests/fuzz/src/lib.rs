@@ -1,4 +1,4 @@
-//! Fuzz targets for the code that parses untrusted bytes: peer frames, NBD, virtqueues, streams, drives and text.
+//! Fuzz targets for the code that parses untrusted bytes: peer frames, TLS, NBD, virtqueues, streams, drives and text.
 //!
 //! A target accepts any input and panics if the code under test panics or breaks a rule, such as a round
 //! trip. `cargo xtask fuzz` searches for such inputs with libFuzzer, using the package in `run/`. The
@@ -9,6 +9,7 @@
 mod drive;
 mod nbd_peers;
 mod text;
+mod tls;
 mod virtqueue;
 mod wire;
 
@@ -21,6 +22,7 @@ pub const TARGETS: &[Target] = &[
     ("records", wire::records),
     ("streams", wire::streams),
     ("commands", wire::commands),
+    ("tls-records", tls::records),
     ("nbd-server", nbd_peers::server),
     ("nbd-client", nbd_peers::client),
     ("virtqueue", virtqueue::run),

@@ -8,7 +8,7 @@ mod handshaker;
 mod links;
 pub mod listener;
 pub mod probe;
-mod records;
+pub mod records;
 mod stream;
 mod tls;
 

@@ -42,7 +42,9 @@ const IDLE_RECORDS_MAX: u32 = 32;
 
 /// The part of a rustls connection that derives further keys.
 pub enum KeySchedule {
+    /// The side that has connected.
     Client(KernelConnection<ClientConnectionData>),
+    /// The side that has accepted the connection.
     Server(KernelConnection<ServerConnectionData>),
 }
 
@@ -109,6 +111,9 @@ pub fn record_len(input: &[u8]) -> Option<usize> {
 
 impl Records {
     /// Continues a connection whose handshake has just ended.
+    ///
+    /// # Errors
+    /// Fails unless the connection uses TLS 1.3 with AES-GCM or ChaCha20-Poly1305.
     pub fn new(secrets: ExtractedSecrets, schedule: KeySchedule) -> io::Result<Records> {
         let suite = match &schedule {
             KeySchedule::Client(keys) => keys.negotiated_cipher_suite(),
