@@ -18,7 +18,7 @@ const WRITES: u64 = 3_000;
 pub fn run() -> Result<()> {
     ensure_free_space()?;
     eprintln!("Building blockd. The first build takes several minutes.");
-    let host = Host::exclusive()?;
+    let host = Host::minimal()?;
 
     // From here on, a signal must not end this process before it has removed the cluster.
     let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP])?;

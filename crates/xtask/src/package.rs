@@ -13,11 +13,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const PROGRAMS: [&str; 5] = ["blockd", "metad", "blockctl", "blockd-map", "blockd-backup"];
-/// The options with which cargo selects the packages of those programs.
+/// The options with which cargo selects the packages of the programs.
 const PACKAGES: &str = "-p blockd -p metad -p blockctl -p mapper -p backupd";
 const MAINTAINER: &str = "The blockd authors <blockd@users.noreply.github.com>";
-const NEXT_VERSION_FEATURES: &str = "--features blockd/next-version,metad/next-version";
 
 /// The files of `deploy/debian` that are installed unchanged, each with its destination and mode.
 const FILES: [(&str, &str, u32); 19] = [
@@ -60,16 +58,9 @@ const COMPLETIONS: [(&str, &str); 3] = [
 #[derive(clap::Args, Default)]
 pub struct Options {
     /// Package the programs in this directory instead of building them
-    #[arg(long, value_name = "DIR", conflicts_with = "dev")]
+    #[arg(long, value_name = "DIR")]
     pub bin_dir: Option<PathBuf>,
-    /// Build with the dev profile, which is quick but only good for tests
-    #[arg(long)]
-    pub dev: bool,
-    /// Build the test-only next version, which adds a frame type and a Raft command. Never install it in a real
-    /// cluster
-    #[arg(long)]
-    pub next_version: bool,
-    /// Version of the package [default: the workspace's, followed by "+next" with --next-version]
+    /// Version of the package [default: the workspace's]
     #[arg(long)]
     pub version: Option<String>,
     /// Directory for the package [default: target/package]
@@ -79,8 +70,8 @@ pub struct Options {
 
 impl Options {
     fn version(&self) -> String {
-        let suffix = if self.next_version { "+next" } else { "" };
-        self.version.clone().unwrap_or(format!("{}{suffix}", env!("CARGO_PKG_VERSION")))
+        // Debian sorts `0.2.0~dev` before `0.2.0`, as Cargo does with `0.2.0-dev`.
+        self.version.clone().unwrap_or(env!("CARGO_PKG_VERSION").replace('-', "~"))
     }
 
     fn output(&self) -> PathBuf {
@@ -99,8 +90,8 @@ pub fn run(options: &Options) -> Result<()> {
 pub fn build(options: &Options) -> Result<PathBuf> {
     prerequisites::require(&["dpkg-deb", "dpkg-shlibdeps", "strip"])?;
     let version = options.version();
-    let architecture = Command::new("dpkg").arg("--print-architecture").run()?.trim().to_owned();
-    let bin_dir = programs(options)?;
+    let architecture = architecture()?;
+    let bin_dir = options.bin_dir.clone().map_or_else(binaries::build_dist, Ok)?;
 
     // The package takes its permissions from the staged files.
     rustix::process::umask(0o022.into());
@@ -120,19 +111,9 @@ pub fn build(options: &Options) -> Result<PathBuf> {
     tree.pack(&options.output().join(format!("blockd_{version}_{architecture}.deb")), &time)
 }
 
-/// Builds the programs if necessary, and returns their directory.
-fn programs(options: &Options) -> Result<PathBuf> {
-    if let Some(dir) = &options.bin_dir {
-        return Ok(dir.clone());
-    }
-    if !options.dev && !options.next_version {
-        return binaries::build_dist();
-    }
-    // The next version stays out of target/dist, from which people install.
-    let (profile, dir) = if options.dev { ("dev", "debug") } else { ("release", "release") };
-    let features = if options.next_version { NEXT_VERSION_FEATURES } else { "" };
-    cargo(&format!("build --quiet --bins --profile {profile} {PACKAGES} {features}")).run_attached()?;
-    Ok(binaries::target_dir().join(dir))
+/// Returns Debian's name for this machine's architecture, such as `amd64`.
+pub fn architecture() -> Result<String> {
+    Ok(Command::new("dpkg").arg("--print-architecture").run()?.trim().to_owned())
 }
 
 /// Returns the time of the source in Unix seconds, so that the same source gives the same package.
@@ -179,7 +160,7 @@ impl Tree {
     /// Adds the programs, and the manual pages and completion scripts that they generate.
     fn add_programs(&self, bin_dir: &Path) -> Result<()> {
         let (bin, manual) = (self.directory("usr/bin")?, self.directory("usr/share/man/man1")?);
-        for program in PROGRAMS {
+        for program in binaries::PACKAGED {
             let mut strip = Command::new("strip");
             strip.words("--strip-unneeded --remove-section=.comment -o").arg(bin.join(program));
             strip.arg(bin_dir.join(program)).run()?;
@@ -208,7 +189,7 @@ impl Tree {
     fn add_control(&self, source: &Path, version: &str, architecture: &str) -> Result<()> {
         // dpkg-shlibdeps runs only in something that looks like a source package.
         fs::write(source.join("debian/control"), "Source: blockd\n\nPackage: blockd\nArchitecture: any\n")?;
-        let programs = PROGRAMS.map(|program| self.0.join("usr/bin").join(program));
+        let programs = binaries::PACKAGED.map(|program| self.0.join("usr/bin").join(program));
         let libraries = Command::new("dpkg-shlibdeps").current_dir(source).arg("-O").args(programs).run()?;
         let control = fs::read_to_string("deploy/debian/control")?
             .replace("@VERSION@", version)

@@ -1,7 +1,7 @@
 //! Builds the workspace's programs with cargo.
 //!
 //! Cargo cannot make a test depend on another package's binaries, so the tests call cargo themselves. The
-//! `dev`, `release` and `dist` builds are skipped if `BLOCKD_BIN_DIR` names a directory of binaries.
+//! daemons are not built if `BLOCKD_BIN_DIR` names a directory of binaries.
 
 use crate::Run;
 use anyhow::{Context, Result};
@@ -25,30 +25,57 @@ pub fn cargo(args: &str) -> Command {
     cargo
 }
 
-/// Builds the daemons, `blockctl` and the fault injectors in the `dev` profile and returns their directory.
+/// The programs of the Debian package.
+pub const PACKAGED: [&str; 5] = ["blockd", "metad", "blockctl", "blockd-map", "blockd-backup"];
+/// The further programs that tests start.
+const TEST_TOOLS: [&str; 3] = ["blockd-csi", "forgetful", "jepsen-like"];
+
+/// Builds `blockd`, `metad` and `blockctl` in the `dev` profile and returns their directory.
+pub fn minimal() -> Result<PathBuf> {
+    // With `--workspace`, cargo picks the features that the tests use, so that they reuse the libraries.
+    prebuilt_or(|| {
+        cargo("build --workspace --bin blockd --bin metad --bin blockctl").run_attached()?;
+        Ok(target_dir().join("debug"))
+    })
+}
+
+/// Builds all programs that tests start in the `dev` profile, and returns their directory.
 pub fn dev() -> Result<PathBuf> {
     prebuilt_or(|| {
-        build_like_tests(
-            "--bin blockd --bin metad --bin blockctl --bin blockd-map --bin blockd-csi --bin blockd-backup \
-             --bin forgetful --bin jepsen-like",
-        )
+        // Cargo compiles a library once per set of features. It picks the same sets as `cargo test` only if all
+        // packages and at least one test target are selected.
+        let programs = PACKAGED.iter().chain(&TEST_TOOLS).map(|name| format!("--bin={name}"));
+        cargo("build --quiet --workspace --test e2e").args(programs).run_attached()?;
+        Ok(target_dir().join("debug"))
     })
 }
 
-/// Builds the daemons, `blockctl` and the fault injectors in the `release` profile and returns their
-/// directory.
-pub fn release() -> Result<PathBuf> {
-    prebuilt_or(|| {
-        // Built separately so that their dependencies' features, FUSE's in particular, do not reach the
-        // daemons.
-        build("release", "-p forgetful -p jepsen-like")?;
-        build("release", "-p blockd -p metad -p blockctl -p mapper -p backupd")
-    })
-}
-
-/// Returns the directory of the binaries that benchmarks measure, which are those of [`build_dist`].
-pub fn dist() -> Result<PathBuf> {
+/// Returns the directory of the programs that long tests and benchmarks use, which are those of [`build_dist`].
+pub fn optimized() -> Result<PathBuf> {
     prebuilt_or(build_dist)
+}
+
+/// Like [`optimized`], but the directory also has the `dev` builds of the CSI driver and the fault injectors.
+pub fn optimized_with_test_tools() -> Result<PathBuf> {
+    prebuilt_or(|| {
+        let dir = target_dir().join("long-tests");
+        std::fs::create_dir_all(&dir)?;
+        link_programs(&PACKAGED, &build_dist()?, &dir)?;
+        link_programs(&TEST_TOOLS, &dev()?, &dir)?;
+        Ok(dir)
+    })
+}
+
+/// Makes hard links, because `blockctl` looks for the daemons beside its own file.
+fn link_programs(names: &[&str], from: &Path, to: &Path) -> Result<()> {
+    for name in names {
+        let (source, link) = (from.join(name), to.join(name));
+        // The link does not exist before the first build.
+        let _ = std::fs::remove_file(&link);
+        std::fs::hard_link(&source, &link)
+            .with_context(|| format!("cannot link {} to {}", link.display(), source.display()))?;
+    }
+    Ok(())
 }
 
 /// Builds the daemons and `blockctl` for installation and returns their directory.
@@ -57,13 +84,7 @@ pub fn dist() -> Result<PathBuf> {
 pub fn build_dist() -> Result<PathBuf> {
     let release = build("release", "-p metad -p blockctl -p mapper -p backupd")?;
     let dist = build("dist", "-p blockd")?;
-    for name in ["metad", "blockctl", "blockd-map", "blockd-backup"] {
-        let (from, to) = (release.join(name), dist.join(name));
-        // A running executable cannot be overwritten, but it can be unlinked.
-        let _ = std::fs::remove_file(&to);
-        std::fs::copy(&from, &to)
-            .with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;
-    }
+    link_programs(&["metad", "blockctl", "blockd-map", "blockd-backup"], &release, &dist)?;
     Ok(dist)
 }
 
@@ -82,16 +103,8 @@ pub fn simulator_in(bin_dir: &Path) -> Command {
     sim
 }
 
-/// Builds programs from the same libraries as `cargo test`, so that neither recompiles the other's work.
-fn build_like_tests(targets: &str) -> Result<PathBuf> {
-    // Cargo compiles a library once per set of features. It picks the same sets as `cargo test` only if all
-    // packages and at least one test target are selected.
-    cargo(&format!("build --quiet --workspace --test e2e {targets}")).run_attached()?;
-    Ok(target_dir().join("debug"))
-}
-
 fn build(profile: &str, packages: &str) -> Result<PathBuf> {
-    cargo(&format!("build --quiet --bins --profile {profile} {packages}")).run_attached()?;
+    cargo(&format!("build --bins --profile {profile} {packages}")).run_attached()?;
     Ok(target_dir().join(profile))
 }
 

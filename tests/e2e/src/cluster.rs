@@ -81,8 +81,7 @@ impl ClusterBuilder {
             up.env("BLOCKD_TEST_SPARSE_ZEROES", "1");
         }
         let shards = self.shards.map(|count| count.to_string()).or(std::env::var(SHARDS_VARIABLE).ok());
-        // The default needs no option, which the `blockctl` of an earlier release would refuse.
-        up.args(shards.filter(|count| count != "1").map(|count| format!("--shards={count}")));
+        up.args(shards.map(|count| format!("--shards={count}")));
         up.args(self.settings).run()?;
         Ok(cluster)
     }
@@ -126,6 +125,11 @@ impl Cluster {
     /// Returns the host that the cluster runs on.
     pub fn host(&self) -> &Host {
         &self.host
+    }
+
+    /// Uses the binaries in `bin_dir` for `blockctl` and for every daemon that starts from now on.
+    pub fn use_binaries(&mut self, bin_dir: &Path) {
+        self.host = self.host.with_binaries(bin_dir);
     }
 
     /// Returns the directory that `blockctl --dir` takes. It has a subdirectory for each daemon.

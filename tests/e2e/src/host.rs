@@ -6,10 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Condvar, Mutex, OnceLock};
 
-/// The number of tests that may run clusters at once. They share one disk, however many cores there are.
-const SLOTS: usize = 3;
-
-static FREE_SLOTS: Mutex<usize> = Mutex::new(SLOTS);
+static FREE_SLOTS: Mutex<usize> = Mutex::new(Host::SLOTS);
 static SLOTS_RELEASED: Condvar = Condvar::new();
 /// Held while waiting for slots, so that tests that need one slot do not overtake a test that needs all.
 static QUEUE: Mutex<()> = Mutex::new(());
@@ -44,6 +41,9 @@ pub struct Host {
 }
 
 impl Host {
+    /// The number of tests that may run clusters at once. They share one disk, however many cores there are.
+    pub const SLOTS: usize = 3;
+
     /// Uses debug binaries, alongside other tests. This is the right choice for most tests.
     pub fn shared() -> Result<Host> {
         Host::new(1, dev_binaries)
@@ -51,23 +51,22 @@ impl Host {
 
     /// Uses debug binaries while no other test runs. For tests that load from other tests would disturb.
     pub fn exclusive() -> Result<Host> {
-        Host::new(SLOTS, dev_binaries)
+        Host::new(Host::SLOTS, dev_binaries)
     }
 
-    /// Uses release binaries while no other test runs. For the long tests.
-    pub fn release() -> Result<Host> {
-        Host::new(SLOTS, binaries::release)
+    /// Uses the optimized programs of the packages while no other test runs. For long tests and benchmarks.
+    pub fn optimized() -> Result<Host> {
+        Host::new(Host::SLOTS, binaries::optimized)
     }
 
-    /// Uses the fully optimized binaries while no other test runs. For the throughput benchmarks.
-    pub fn dist() -> Result<Host> {
-        Host::new(SLOTS, binaries::dist)
+    /// Like [`Host::optimized`], for tests that also need `forgetful` or `jepsen-like`.
+    pub fn optimized_with_test_tools() -> Result<Host> {
+        Host::new(Host::SLOTS, binaries::optimized_with_test_tools)
     }
 
-    /// Runs `work`, which needs none of the daemons, while no other test runs.
-    pub fn run_alone<T>(work: impl FnOnce() -> T) -> T {
-        let _reservation = Reservation::acquire(SLOTS);
-        work()
+    /// Builds only the debug binaries that a cluster consists of. For the demo.
+    pub fn minimal() -> Result<Host> {
+        Host::new(Host::SLOTS, binaries::minimal)
     }
 
     fn new(slots: usize, build: fn() -> Result<PathBuf>) -> Result<Host> {

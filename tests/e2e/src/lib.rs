@@ -18,7 +18,7 @@
 //! ```
 //!
 //! Start reading at [`Host`] and [`Cluster`]. [`load`], [`fio`] and [`qemu`] wrap the NBD clients, and
-//! [`failover`] holds the scenarios that both a test and a benchmark run.
+//! [`failover`] and [`restart`] hold the scenarios that both a test and a benchmark run.
 //!
 //! # Errors
 //!
@@ -31,7 +31,7 @@
 //! | --- | --- |
 //! | `BLOCKD_BIN_DIR` | Use the binaries in this directory instead of building them. |
 //! | `BLOCKD_TEST_SHARDS` | Give each node this many shards, unless the test chooses a number. The default is 1. |
-//! | `BLOCKD_PREVIOUS_BIN_DIR` | The binaries of a release without shards, for the ignored upgrade test in `operations::shards`. |
+//! | `BLOCKD_PREVIOUS_BIN_DIR` | The binaries of the previous release. `cargo xtask verify --suite upgrade` builds them and sets it. |
 //! | `BLOCKD_KEEP` | Keep every cluster's directory, including its drives. |
 //! | `CI` | If `true`, a test fails where it would otherwise be skipped. |
 //! | `TMPDIR` | Where clusters are created. It must support `O_DIRECT`. |
@@ -52,6 +52,7 @@ pub mod load;
 mod network;
 pub mod prerequisites;
 pub mod qemu;
+pub mod restart;
 pub mod vhost_user;
 mod wait;
 

@@ -7,6 +7,7 @@ use crate::Run;
 use anyhow::{Result, ensure};
 use std::collections::BTreeSet;
 use std::io::Write;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// The environment variable that names a file to which skip notices are appended. `cargo xtask verify` sets
@@ -21,6 +22,9 @@ pub const PERL: &[&str] = &["prove"];
 pub const FAULT_INJECTION: &[&str] = &["ip", "tc", "nft", "mke2fs", "tcpdump"];
 /// The programs with which the CSI driver formats volumes.
 pub const FILE_SYSTEMS: &[&str] = &["mke2fs", "mkfs.xfs"];
+
+/// The Debian packages that start a service of the same name.
+const SERVERS: &[&str] = &["postgresql", "prometheus", "redis-server"];
 
 /// Returns the Debian 12 package that provides a program.
 fn package_of(program: &str) -> &str {
@@ -67,6 +71,13 @@ pub fn install_if_root(programs: &[&str]) {
     for args in ["update -q".to_owned(), format!("install -q -y --no-install-recommends {packages}")] {
         let mut apt = Command::new("apt-get");
         if let Err(e) = apt.env("DEBIAN_FRONTEND", "noninteractive").stdin(Stdio::null()).words(&args).run() {
+            eprintln!("warning: {e:#}");
+        }
+    }
+    // Debian enables and starts the service of a server, but tests start their own.
+    let servers = packages.split(' ').filter(|package| SERVERS.contains(package));
+    for server in servers.filter(|_| Path::new("/run/systemd/system").exists()) {
+        if let Err(e) = Command::new("systemctl").words("disable --now").arg(server).run() {
             eprintln!("warning: {e:#}");
         }
     }

@@ -23,7 +23,7 @@
 //!
 //! | Variable | Effect |
 //! | --- | --- |
-//! | `BLOCKD_PACKAGE`, `BLOCKD_NEXT_PACKAGE` | The packages to test. `cargo xtask hosts` builds them and sets both. |
+//! | `BLOCKD_PACKAGE`, `BLOCKD_PREVIOUS_PACKAGE` | The package to test, and that of the previous release. `cargo xtask verify` builds them. |
 //! | `BLOCKD_HOSTS_CACHE` | Where root file systems and Ansible are cached, by default `/var/cache/blockd-hosts`. |
 //! | `TMPDIR` | Where the hosts' changed files and their drives are stored. |
 
@@ -47,12 +47,12 @@ pub fn package() -> Result<PathBuf> {
     path_in("BLOCKD_PACKAGE")
 }
 
-/// Returns the path of the package of the test-only next version.
-pub fn next_package() -> Result<PathBuf> {
-    path_in("BLOCKD_NEXT_PACKAGE")
+/// Returns the path of the package of the previous release.
+pub fn previous_package() -> Result<PathBuf> {
+    path_in("BLOCKD_PREVIOUS_PACKAGE")
 }
 
 fn path_in(variable: &str) -> Result<PathBuf> {
     let path = std::env::var_os(variable).map(PathBuf::from);
-    path.with_context(|| format!("{variable} is not set; run these tests with `cargo xtask hosts`"))
+    path.with_context(|| format!("{variable} is not set; run these tests with `cargo xtask verify --suite`"))
 }

@@ -1,8 +1,4 @@
-//! Tests of the behaviour that only a large cluster has, and a benchmark that does not run by default:
-//!
-//! ```text
-//! cargo test --release -p meta --test all scale -- --ignored --nocapture
-//! ```
+//! Tests of the behaviour that only a large cluster has.
 //!
 //! The measurements of `docs/scale.md` are in `examples/scale`.
 
@@ -13,7 +9,6 @@ use meta::{AdminRequest, Class, Command, MetaState, Op};
 use proto::control::{MetaResponse, SessionKind};
 use proto::{BranchId, Geometry, LogIndex, NodeId, Span};
 use schedule::Retention;
-use std::time::Duration;
 
 const NODES: u32 = 100;
 
@@ -23,29 +18,19 @@ fn placer() -> Placer {
     Placer::new((1..=NODES).map(candidate).collect())
 }
 
-/// Returns the CPU time of this thread, which does not depend on other load on the machine.
-fn cpu() -> Duration {
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    Duration::from_nanos(text.split_whitespace().next().and_then(|n| n.parse().ok()).unwrap_or(0))
-}
-
-/// Applies commands and measures them, without the consistency checks of [`World`].
-struct Bench {
+/// Applies commands and measures their rows, without the consistency checks of [`World`].
+struct RowCounter {
     state: MetaState,
     index: u64,
     /// Total size of the rows written, in bytes.
     changes: usize,
-    /// CPU time of each command.
-    spent: Vec<Duration>,
 }
 
-impl Bench {
+impl RowCounter {
     fn apply(&mut self, op: Op) -> meta::Response {
         self.index += 1;
         let command = Command { at_ms: 1, uptime_ms: 0, request: None, caller: None, op };
-        let start = cpu();
         let outcome = self.state.apply(LogIndex(self.index), &command);
-        self.spent.push(cpu() - start);
         self.changes +=
             outcome.changes.iter().map(|c| c.value.as_ref().map_or(0, |v| v.len())).sum::<usize>();
         outcome.response
@@ -70,21 +55,14 @@ impl Bench {
 }
 
 #[test]
-#[ignore = "benchmark; needs an optimized build"]
-fn a_volume_of_16_tib_is_created_in_time() {
+fn a_volume_of_16_tib_takes_few_bytes_of_rows_per_chunk() {
     let world = World::with_nodes(NODES);
-    let mut b = Bench { state: world.state, index: world.index, changes: 0, spent: vec![] };
+    let mut counter = RowCounter { state: world.state, index: world.index, changes: 0 };
     let geometry = Geometry { size: 16 << 40, chunk_shift: 28 };
-    let start = cpu();
-    b.volume("big".into(), &mut placer(), geometry);
-    let took = cpu() - start;
-    println!(
-        "16 TiB, {} chunks: {took:?} for plan and all commands, {} KiB of rows",
-        geometry.chunks(),
-        b.changes >> 10
-    );
-    println!("create, assign, attach, created, unassign, detach: {:?}", b.spent);
-    assert!(took.as_secs_f64() < 2.5, "metad may use half of the 5 s budget; the drives need the rest");
+    counter.volume("big".into(), &mut placer(), geometry);
+    let per_chunk = counter.changes / geometry.chunks() as usize;
+    // It takes 24 bytes with three copies.
+    assert!(per_chunk <= 32, "its creation has written {per_chunk} bytes per chunk");
 }
 
 #[test]

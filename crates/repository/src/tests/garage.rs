@@ -1,4 +1,4 @@
-//! A real S3 server. With `garage` in the `PATH`, run `cargo test -p repository -- --ignored garage`.
+//! A real S3 server. `cargo xtask verify --suite backups` installs it and runs these tests.
 
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};

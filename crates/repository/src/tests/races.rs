@@ -350,7 +350,6 @@ fn random_interleavings_keep_every_promise() {
     single_stepped(|| (0..100).for_each(interleave));
 }
 
-/// Run it with `cargo test -p repository -- --ignored many_random`.
 #[test]
 #[ignore = "takes minutes"]
 fn many_random_interleavings_keep_every_promise() {

@@ -19,6 +19,5 @@ mod random_walk;
 mod seals;
 mod shrink;
 mod snapshot_reader;
-mod speed;
 mod spreading;
 mod world;

@@ -328,16 +328,16 @@ fn env_number(name: &str, default: u64) -> u64 {
 
 /// Replays one walk: `SEED=n FAULTS=n cargo test -p volume --test all replay_walk -- --ignored`.
 #[test]
-#[ignore = "run manually"]
+#[ignore = "repeats a walk that has failed"]
 fn replay_walk() {
     let steps = usize::try_from(env_number("STEPS", 2500)).unwrap();
-    let r = walk(env_number("SEED", 0), steps, env_number("FAULTS", 20));
-    println!("{:?}", r.map(|world| world.history.completed));
+    let world = walk(env_number("SEED", 0), steps, env_number("FAULTS", 20)).unwrap();
+    println!("{} requests", world.history.completed);
 }
 
 /// Runs many walks and prints statistics: `WALKS=n cargo test -p volume --test all many_walks -- --ignored`.
 #[test]
-#[ignore = "run manually"]
+#[ignore = "takes a minute"]
 fn many_walks() {
     let (n, from) = (env_number("WALKS", 200), env_number("FROM", 0));
     let (mut done, mut promoted, mut epochs, mut reconciled, mut sealed) = (0, 0, 0, 0, 0);

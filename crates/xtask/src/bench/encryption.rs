@@ -19,7 +19,7 @@ pub fn run(rounds: usize, secs: u64) -> Result<()> {
     let write = Job { pattern: "randwrite", block_size: "4k", queue_depth: 32, secs, size_mib: VOLUME_MIB };
     let large = Job { pattern: "write", block_size: "1m", queue_depth: 8, ..write };
     let jobs = [Job { pattern: "randread", ..write }, write, large];
-    let cluster = Host::dist()?.cluster(3).drive_size("4GiB").start()?;
+    let cluster = Host::optimized()?.cluster(3).drive_size("4GiB").start()?;
     cluster.ctl("key generate")?;
     for (volume, option) in VOLUMES.into_iter().zip(["", "--encrypt"]) {
         cluster.ctl(&format!("volume create {volume} --size {VOLUME_MIB}MiB {option}"))?;

@@ -24,7 +24,7 @@ pub fn run() -> Result<()> {
 }
 
 fn whole_cluster() -> Result<f64> {
-    let cluster = Host::dist()?.cluster(7).drive_size("1GiB").start()?;
+    let cluster = Host::optimized()?.cluster(7).drive_size("1GiB").start()?;
     let mut guests = Vec::new();
     for (number, node) in (0..10).zip(cluster.nodes().iter().cycle()) {
         let volume = format!("idle{number}");
@@ -45,7 +45,7 @@ fn whole_cluster() -> Result<f64> {
 }
 
 fn one_host() -> Result<f64> {
-    let cluster = Host::dist()?.cluster(3).drive_size("4GiB").start()?;
+    let cluster = Host::optimized()?.cluster(3).drive_size("4GiB").start()?;
     let mut guests = Vec::new();
     for volume in (0..HOST_VOLUMES).map(|number| format!("idle{number}")) {
         cluster.create_volume(&volume, "16MiB")?;

@@ -1,9 +1,9 @@
-//! The benchmarks that compare durations with fixed limits: `failover`, `control`, `simulator` and `verify`.
+//! The benchmarks that compare durations with fixed limits: `failover`, `control` and `simulator`.
 
 use anyhow::{Result, ensure};
+use e2e::failover::Scenarios;
 use e2e::qemu::StorageDaemon;
-use e2e::{Host, Run, binaries, failover, prerequisites, wait_until};
-use std::process::Command;
+use e2e::{Host, Run, binaries, prerequisites, restart, wait_until};
 use std::time::{Duration, Instant};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -39,50 +39,46 @@ pub fn timed<T>(work: impl FnOnce() -> Result<T>) -> Result<Duration> {
 /// is noticed only by a timeout.
 pub fn failover() -> Result<()> {
     let mut limits = Limits::default();
-    let cluster = failover::cluster("1GiB")?;
-    limits.check("stall: replica killed under fio", failover::kill_replica_under_fio(&cluster)?, SECOND);
-    let nodes = cluster.nodes();
+    let scenarios = Scenarios::long("1GiB")?;
+    limits.check("stall: replica killed under fio", scenarios.kill_replica_under_fio()?, SECOND);
+    let nodes = scenarios.cluster.nodes();
     for (name, nodes) in [("other nodes", &nodes[1..]), ("own node, beyond its downtime", &nodes[..1])] {
-        let stall = failover::rolling_restart(&cluster, nodes)?;
+        let stall = scenarios.rolling_restart(nodes)?;
         limits.check(&format!("stall: graceful restart of the {name}"), stall, SECOND);
     }
-    cluster.destroy()?;
+    scenarios.cluster.destroy()?;
 
-    let cluster = failover::cluster("256MiB")?;
+    let scenarios = Scenarios::long("256MiB")?;
     let faults = [
         ("killed", "KILL", "", SECOND),
         ("hung", "STOP", "", 5 * SECOND),
         ("hung together with the metad leader", "STOP", "metad-leader", 5 * SECOND),
     ];
     for (name, signal, also, limit) in faults {
-        limits.check(
-            &format!("stall: replica {name}"),
-            failover::fail_replica(&cluster, signal, also)?,
-            limit,
-        );
+        limits.check(&format!("stall: replica {name}"), scenarios.fail_replica(signal, also)?, limit);
     }
-    limits.check(
-        "clean handover, longest of ten",
-        failover::hand_over(&cluster)?,
-        Duration::from_millis(200),
-    );
+    limits.check("clean handover, longest of ten", scenarios.hand_over()?, Duration::from_millis(200));
     for (name, signal, also, _) in faults {
-        let takeover = failover::take_over_for_writing(&cluster, signal, also)?;
+        let takeover = scenarios.take_over_for_writing(signal, also)?;
         limits.check(&format!("takeover: guest's node {name}"), takeover, 6 * SECOND);
     }
-    limits.check("takeover by a reader", failover::take_over_for_reading(&cluster)?, 6 * SECOND);
-    limits.check("stall: own blockd killed and restarted", failover::restart_after_crash(&cluster)?, SECOND);
-    let (stall, creation) = failover::kill_metad_leader(&cluster)?;
+    limits.check("takeover by a reader", scenarios.take_over_for_reading()?, 6 * SECOND);
+    limits.check("stall: own blockd killed and restarted", scenarios.restart_after_crash()?, SECOND);
+    let (stall, creation) = scenarios.kill_metad_leader()?;
     limits.check("stall: metad leader killed", stall, Duration::from_millis(100));
     limits.check("volume created after the metad leader was killed", creation, 5 * SECOND);
-    cluster.destroy()?;
+    scenarios.cluster.destroy()?;
+
+    let pauses = restart::under_load(&Host::optimized()?, 5)?;
+    limits.check("stall: restart behind a held socket, on that node", pauses.local, 2 * SECOND);
+    limits.check("stall: restart behind a held socket, on another node", pauses.remote, 2 * SECOND);
     limits.finish()
 }
 
 pub fn control() -> Result<()> {
     prerequisites::require(&["qemu-storage-daemon", "qemu-io"])?;
     let mut limits = Limits::default();
-    let cluster = Host::release()?.cluster(3).drive_size("1GiB").start()?;
+    let cluster = Host::optimized()?.cluster(3).drive_size("1GiB").start()?;
     cluster.create_volume("v", "64MiB")?;
     cluster.write("n1", "v", "v.log", 2, "--span 32MiB")?;
     cluster.ctl("snapshot create v@a")?;
@@ -112,7 +108,7 @@ pub fn control() -> Result<()> {
     }
     cluster.destroy()?;
 
-    let cluster = Host::release()?.cluster(3).start()?;
+    let cluster = Host::optimized()?.cluster(3).start()?;
     cluster.create_volume("allocated", "16MiB")?;
     cluster.create_volume("large", "1GiB")?;
     cluster.write("n2", "allocated", "allocated.log", 3, "--span 4MiB")?;
@@ -129,25 +125,6 @@ pub fn simulator() -> Result<()> {
     for (args, minutes) in [("--seeds 1000", 3), ("--seeds 3000 --snapshots", 10), ("--seeds 10000", 30)] {
         let mut simulator = binaries::simulator(true)?;
         limits.check(&format!("sim {args}"), timed(|| simulator.words(args).run())?, minutes * MINUTE);
-    }
-    limits.finish()
-}
-
-pub fn verify() -> Result<()> {
-    prerequisites::require(&["debootstrap"])?;
-    let on_two_cores = |args: &str| {
-        Command::new("taskset")
-            .env_remove("CI")
-            .words("-c 0,1 tools/clean-room.sh")
-            .words(args)
-            .run_attached()
-    };
-    // The first use bootstraps Debian, which is not part of the measurement.
-    on_two_cores("root true")?;
-    let mut limits = Limits::default();
-    for user in ["root", "user"] {
-        let duration = timed(|| on_two_cores(&format!("{user} cargo xtask verify")))?;
-        limits.check(&format!("verify as {user}, including the build"), duration, 20 * MINUTE);
     }
     limits.finish()
 }

@@ -4,6 +4,7 @@
 //! and the measured case, and report ratios. They give no verdict if other processes were busy meanwhile.
 //! `docs/performance.md` has the results.
 
+mod backups;
 mod compare;
 mod cpu;
 mod encryption;
@@ -89,8 +90,8 @@ pub enum Benchmark {
     Idle,
     /// Run time of 1,000, 3,000 and 10,000 simulator seeds (30 minutes)
     Simulator,
-    /// Run time of `cargo xtask verify` in a clean clone on two cores (needs root and debootstrap)
-    Verify,
+    /// Backup and restore of 1 GiB with a repository in a directory, beside nbdcopy
+    Backups,
 }
 
 /// Options of the benchmarks whose results are in the documentation.
@@ -122,7 +123,7 @@ impl Benchmark {
             Benchmark::Rebuild { gib, pace, quick } => rebuild::run(gib, pace.as_deref(), quick),
             Benchmark::Idle => idle::run(),
             Benchmark::Simulator => latency::simulator(),
-            Benchmark::Verify => latency::verify(),
+            Benchmark::Backups => backups::run(),
         }
     }
 }

@@ -33,7 +33,7 @@ pub fn run(gib: u64) -> Result<()> {
     prerequisites::require(&["fio", "qemu-io"])?;
     let (storage, mut limits) = (storage_dir(), Limits::default());
     // After a snapshot every random write allocates an extent, so the drives need ample extra space.
-    let builder = Host::release()?.cluster(3).drive_size(&format!("{}GiB", 2 * gib + 150));
+    let builder = Host::optimized()?.cluster(3).drive_size(&format!("{}GiB", 2 * gib + 150));
     let cluster = builder.stored_in(&storage).sparse_zeroes().start()?;
     cluster.create_volume("v", &format!("{gib}GiB"))?;
     qemu::io(&cluster.uri("n1", "v"), &Vec::from_iter((0..gib).map(|at| format!("write -z {at}G 1G"))))?;

@@ -28,7 +28,7 @@ const CALLS: [(&str, &str); 7] = [
 
 pub fn run() -> Result<()> {
     prerequisites::require(&["prove"])?;
-    let cluster = Host::release()?.cluster(3).drive_size("4GiB").start()?;
+    let cluster = Host::optimized()?.cluster(3).drive_size("4GiB").start()?;
     let mut limits = Limits::default();
     let allocate = |vmid: usize| format!("alloc({vmid}, undef, {DISK_KIB})");
 

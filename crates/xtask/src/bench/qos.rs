@@ -26,7 +26,7 @@ const STREAM: Job = Job { pattern: "write", block_size: "1m", queue_depth: 16, .
 
 pub fn run(rounds: usize, secs: u64) -> Result<()> {
     prerequisites::require(&["fio"])?;
-    let cluster = Host::dist()?.cluster(3).drive_size("2GiB").start()?;
+    let cluster = Host::optimized()?.cluster(3).drive_size("2GiB").start()?;
     for volume in ["big", "small"] {
         cluster.create_volume(volume, &format!("{VOLUME_MIB}MiB"))?;
         cluster.fio("n1", volume, &fill_options(VOLUME_MIB))?.finish()?;

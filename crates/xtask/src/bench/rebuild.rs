@@ -115,7 +115,7 @@ impl Bench {
 /// Compares the paces, or measures only `pace`. Unless `quick` is set, then rebuilds a lost node of `gib` GiB.
 pub fn run(gib: u64, pace: Option<&str>, quick: bool) -> Result<()> {
     prerequisites::require(&["fio"])?;
-    let host = Host::release()?;
+    let host = Host::optimized()?;
     let bench = Bench::start(&host)?;
     println!(
         "| Pace | Rebuild alone, MiB/s | Beside the guest | Ratio | Guest alone, IOPS | Share kept | p99, us |"

@@ -57,7 +57,7 @@ pub fn run(options: &Options) -> Result<()> {
         return Ok(());
     }
     prerequisites::require(&["fio"])?;
-    let (host, size_mib) = (Host::dist()?, if options.quick { 16 } else { 64 });
+    let (host, size_mib) = (Host::optimized()?, if options.quick { 16 } else { 64 });
     let subjects = [Subject::start(&host, 1, size_mib)?, Subject::start(&host, 2, size_mib)?];
     let related = &[subjects[0].cluster.pids(None)?, subjects[1].cluster.pids(None)?].concat();
     let mut results = Shards { machine: compare::describe_machine(options)?, jobs: Vec::new() };

@@ -77,7 +77,8 @@ impl Row {
 pub fn run(mode: Mode) -> Result<()> {
     prerequisites::require(&["fio", "qemu-io"])?;
     let rounds = if mode.quick { 1 } else { ROUNDS };
-    let cluster = Host::dist()?.cluster(3).drive_size("32GiB").set("trash=0s").sparse_zeroes().start()?;
+    let cluster =
+        Host::optimized()?.cluster(3).drive_size("32GiB").set("trash=0s").sparse_zeroes().start()?;
     let rows =
         Vec::from_iter(measure_writes(&cluster, rounds)?.into_iter().chain(measure_reads(&cluster, rounds)?));
     cluster.destroy()?;

@@ -19,7 +19,7 @@ pub fn run(quick: bool) -> Result<()> {
     let (rounds, secs) = if quick { (1, 3) } else { (ROUNDS, 10) };
     let random = Job { pattern: "randwrite", block_size: "4k", queue_depth: 32, secs, size_mib: VOLUME_MIB };
     let jobs = [random, Job { pattern: "write", block_size: "1m", queue_depth: 8, secs: 3, ..random }];
-    let cluster = Host::dist()?.cluster(3).drive_size("32GiB").start()?;
+    let cluster = Host::optimized()?.cluster(3).drive_size("32GiB").start()?;
     cluster.create_volume("v", &format!("{VOLUME_MIB}MiB"))?;
     cluster.fio("n1", "v", &fill_options(VOLUME_MIB))?.finish()?;
 

@@ -1,32 +1,18 @@
-//! The README's two commands work in a fresh clone on a minimal Debian that has only gcc and Rust.
+//! The README's two commands work in a fresh clone on a minimal Debian that has only what the README lists.
 //!
-//! These tests run the last commit, not the work tree.
+//! This test runs the last commit, not the work tree.
 
 use anyhow::Result;
-use e2e::{Host, Run, binaries, prerequisites};
-use std::process::Command;
-
-fn demo_and_verify_as(user: &str) -> Result<()> {
-    Host::run_alone(|| {
-        prerequisites::require(&["debootstrap"])?;
-        ["demo", "verify"].into_iter().try_for_each(|task| {
-            let mut script = Command::new(binaries::workspace_root().join("tools/clean-room.sh"));
-            // An unprivileged user must be allowed to skip the tests that need root.
-            script.env_remove("CI");
-            // Without a terminal the demo exits by itself.
-            script.args([user, "cargo", "xtask", task]).stdin(std::process::Stdio::null()).run_attached()
-        })
-    })
-}
+use e2e::{Run, binaries, prerequisites};
+use std::process::{Command, Stdio};
 
 #[test]
-#[ignore = "takes half an hour; needs root and debootstrap"]
-fn demo_and_verify_pass_as_root() -> Result<()> {
-    demo_and_verify_as("root")
-}
-
-#[test]
-#[ignore = "takes half an hour; needs root and debootstrap"]
-fn demo_and_verify_pass_as_an_unprivileged_user() -> Result<()> {
-    demo_and_verify_as("user")
+#[ignore = "builds everything again; needs root"]
+fn the_demo_passes_as_an_ordinary_user_and_verify_as_root() -> Result<()> {
+    prerequisites::require(&["mmdebstrap"])?;
+    let mut script = Command::new(binaries::workspace_root().join("tools/clean-room.sh"));
+    // With `CI`, a program that `verify` fails to install is an error instead of a skipped test.
+    script.args(["user", "cargo xtask demo", "root", "CI=true cargo xtask verify"]);
+    // Without a terminal the demo exits by itself.
+    script.stdin(Stdio::null()).run_attached()
 }

@@ -3,7 +3,7 @@
 use crate::{MIB, random_bytes};
 use anyhow::Result;
 use e2e::prerequisites::{self, available};
-use e2e::{Host, Json, Run, failover, fio, qemu};
+use e2e::{Host, Json, Run, fio, qemu};
 use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -19,21 +19,12 @@ fn guest_survives_malformed_handshakes_and_a_restart() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs a release build"]
+#[ignore = "needs optimized binaries"]
 fn clients_work_with_release_binaries() -> Result<()> {
-    let host = Host::release()?;
+    let host = Host::optimized()?;
     prerequisites::require(prerequisites::CLIENTS)?;
     check_third_party_clients(&host)?;
     disturb_guest(&host)
-}
-
-#[test]
-#[ignore = "takes over a minute"]
-fn fio_verifies_mixed_io_for_a_minute_on_seven_nodes() -> Result<()> {
-    let cluster = failover::cluster("1GiB")?;
-    let options = format!("{} --size=256m --runtime=60", fio::MIXED_VERIFY);
-    cluster.fio("n1", failover::VOLUME, &options)?.finish()?;
-    cluster.destroy()
 }
 
 fn check_third_party_clients(host: &Host) -> Result<()> {

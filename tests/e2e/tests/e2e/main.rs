@@ -3,16 +3,13 @@
 //! ```text
 //! cargo test -p e2e                              the default tests, a few minutes
 //! cargo test -p e2e volumes::clones              the default tests of one module
-//! cargo test -p e2e -- --ignored --list          the names of the long tests
-//! cargo test -p e2e -- --ignored faults::        the long tests of one group
+//! cargo xtask verify --suite faults              the long tests of one suite
 //! ```
 //!
-//! The long tests are `#[ignore]`d. They use release binaries, run one at a time, and fail instead of being
-//! skipped if a prerequisite is missing. Their groups are `clients::`, `faults::`, `volumes::`, `operations::`,
-//! `simulator::` and `clean_room::`. `cargo xtask monitoring` runs those that need Prometheus or a browser, and
-//! `cargo xtask vault` the one that needs Vault. `cargo xtask backups` runs those that need an S3 server.
+//! The long tests are `#[ignore]`d, and `cargo xtask verify --all` runs them. They use optimized binaries, run one at
+//! a time, and fail instead of being skipped if a prerequisite is missing.
 //!
-//! The default tests wait for conditions and never assert how long something took; `cargo xtask bench` does
+//! The tests wait for conditions and never assert how long something took; `cargo xtask bench` does
 //! that. The `e2e` library documents the helpers and the environment variables.
 
 mod backups;
@@ -24,7 +21,7 @@ mod faults;
 mod monitoring;
 mod operations;
 mod proxmox;
-mod simulator;
+mod upgrade;
 mod volumes;
 
 use anyhow::Result;

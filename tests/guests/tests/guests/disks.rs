@@ -191,7 +191,7 @@ impl Scenario<'_> {
 fn run(transport: Transport) -> Result<()> {
     let machine = Machine::new(Init::Shell)?;
     prerequisites::require(&["qemu-io"])?;
-    let cluster = Host::release()?.cluster(3).start()?;
+    let cluster = Host::optimized()?.cluster(3).start()?;
     cluster.create_volume("v", "128MiB")?;
     let mut vm = machine.boot(&transport.qemu_arguments(&cluster, "n1")?)?;
     let disk = vm.disk(SERIAL)?;
@@ -215,13 +215,13 @@ fn run(transport: Transport) -> Result<()> {
 }
 
 #[test]
-#[ignore = "boots a guest; run it with `cargo xtask guests`"]
+#[ignore = "boots a guest"]
 fn nbd_disk_survives_growth_crashes_and_migrations_until_it_is_taken_over() -> Result<()> {
     run(Transport::Nbd)
 }
 
 #[test]
-#[ignore = "boots a guest; run it with `cargo xtask guests`"]
+#[ignore = "boots a guest"]
 fn vhost_user_disk_survives_growth_crashes_and_migrations_until_it_is_taken_over() -> Result<()> {
     run(Transport::VhostUser)
 }

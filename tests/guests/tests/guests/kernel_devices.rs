@@ -217,7 +217,7 @@ impl Guest<'_> {
 }
 
 #[test]
-#[ignore = "boots a guest; run it with `cargo xtask guests`"]
+#[ignore = "boots a guest"]
 fn ublk_and_nbd_devices_survive_restarts_and_reboots() -> Result<()> {
     let machine = Machine::new(Init::Systemd)?.memory_mib(MEMORY_MIB).scratch_disk("drive", 3 << 30)?;
     let mut vm = machine.boot(&[])?;

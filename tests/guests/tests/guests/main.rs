@@ -1,8 +1,8 @@
 //! Tests with Linux guests under QEMU. All need minutes, and are `#[ignore]`d.
 //!
 //! ```text
-//! cargo xtask guests               build the programs and run all tests
-//! cargo xtask guests vhost_user    the tests whose names contain a word
+//! cargo xtask verify --suite guests                      build the programs and run all tests
+//! cargo xtask verify --suite guests --test vhost_user    the tests whose names contain a word
 //! ```
 
 mod disks;

@@ -84,7 +84,7 @@ fn scenario(cluster: &Cluster, vm: &mut Vm) -> Result<()> {
 }
 
 #[test]
-#[ignore = "boots a guest; run it with `cargo xtask guests`"]
+#[ignore = "boots a guest"]
 fn kernel_nbd_over_tls_survives_the_loss_of_its_node_and_of_its_mapper() -> Result<()> {
     let cluster = Host::shared()?.cluster(3).start()?;
     cluster.nodes().iter().try_for_each(|node| cluster.enable_nbd_tcp(node).map(drop))?;

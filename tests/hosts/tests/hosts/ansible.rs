@@ -1,6 +1,7 @@
 //! The playbooks of `deploy/ansible`.
 
-use crate::guest::Guest;
+mod upgrade;
+
 use crate::{boot, read, serial, wait_for_cluster, with_logs, write};
 use anyhow::{Result, ensure};
 use e2e::binaries::workspace_root;
@@ -10,9 +11,6 @@ use serde_json::{Map, Value, json};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
-use std::time::Duration;
-
-const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 fn inventory(hosts: &[Host]) -> Result<Value> {
     let entry = |host: &Host| {
@@ -164,49 +162,6 @@ fn a_witness_is_deployed_and_no_second_cluster_is_created() -> Result<()> {
         ensure!(ansible.play("deploy", &inventory, "")?.changed_hosts()?.is_empty());
         ansible.play("remove_node", &inventory, "-e blockd_host=node03")?.changed_hosts()?;
         ensure!(hosts[0].blockctl("cluster metads")?.strings("metads", "name")? == ["node01", "node02"]);
-        Ok(())
-    })
-}
-
-#[test]
-#[ignore = "boots hosts"]
-fn an_upgrade_pauses_guests_for_less_than_two_seconds() -> Result<()> {
-    let lab = Lab::new()?;
-    let ansible = Ansible::new(&lab)?;
-    with_logs(boot(&lab, 3)?, |hosts| {
-        let mut inventory = inventory(hosts)?;
-        ansible.play("deploy", &inventory, "")?.changed_hosts()?;
-        wait_for_cluster(&hosts[0], 3, 3, 3)?;
-        let versions = |hosts: &[Host]| {
-            hosts.iter().map(|host| host.sh("dpkg-query -W blockd")).collect::<Result<Vec<_>>>()
-        };
-        let old = versions(hosts)?;
-        inventory["blockd"]["vars"]["blockd_package_file"] = json!(hosts::next_package()?);
-        ensure!(ansible.play("upgrade", &inventory, "--check")?.changed_hosts()? == names(hosts));
-        hosts[2].sh("systemctl stop blockd.socket blockd")?;
-        eventually(30, || hosts[0].sh("blockctl cluster status | grep NODE_DOWN"))?;
-        ansible.play("upgrade", &inventory, "-e blockd_upgrade_timeout=2")?.failed_with("NODE_DOWN")?;
-        ensure!(versions(hosts)? == old, "an unhealthy cluster was upgraded");
-        hosts[2].sh("systemctl start blockd")?;
-        wait_for_cluster(&hosts[0], 3, 3, 3)?;
-
-        let guests = hosts.iter().map(Guest::start).collect::<Result<Vec<_>>>()?;
-        ensure!(hosts[0].blockctl("cluster versions")?.uint("level")? == 2);
-        ensure!(ansible.play("upgrade", &inventory, "")?.changed_hosts()? == names(hosts));
-        eventually(60, || {
-            hosts[0].sh("blockctl events | grep 'Applied the test command of feature level 3'")
-        })?;
-        for host in hosts.iter() {
-            eventually(60, || {
-                host.sh("journalctl -u blockd | grep 'received the test frame of feature level 3'")
-            })?;
-        }
-        let results = guests.into_iter().map(Guest::finish).collect::<Result<Vec<_>>>()?;
-        for guest in &results {
-            eprintln!("{} writes without an error; longest pause: {:?}", guest.writes, guest.longest_gap);
-        }
-        ensure!(ansible.play("upgrade", &inventory, "")?.changed_hosts()?.is_empty());
-        ensure!(results.iter().all(|guest| guest.longest_gap < PAUSE_MAX), "a guest paused for too long");
         Ok(())
     })
 }

@@ -1,8 +1,8 @@
 //! Tests of the Debian package and the Ansible collection. Nearly all need root and minutes, and are `#[ignore]`d.
 //!
 //! ```text
-//! cargo xtask hosts                  build the packages and run all tests
-//! cargo xtask hosts --dev ansible    the tests of one module, with unoptimized programs
+//! cargo xtask verify --suite hosts,upgrade           build the packages and run all tests
+//! cargo xtask verify --suite hosts --test ansible    the tests whose names contain a word
 //! ```
 
 mod ansible;

@@ -30,7 +30,7 @@ pub fn measure(options: &Options) -> Result<Vec<Series>> {
     let mut vm = machine.boot(&[])?;
     // With fixed addresses, the emulator translates the code of qemu-img only once.
     vm.sh("echo 0 > /proc/sys/kernel/randomize_va_space")?;
-    install(&mut vm, &binaries::dist()?)?;
+    install(&mut vm, &binaries::optimized()?)?;
     eprintln!("Starting a cluster in the guest");
     let targets = create_targets(&mut vm)?;
     let vm = RefCell::new(vm);

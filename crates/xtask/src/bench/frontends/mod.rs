@@ -74,7 +74,7 @@ pub fn run(args: &Args) -> Result<()> {
 
 fn measure(options: &Options) -> Result<Vec<Series>> {
     let (secs, size_mib) = (options.secs(), if options.quick { 128 } else { 1024 });
-    let cluster = Host::dist()?.cluster(3).drive_size(&format!("{}MiB", 16 * size_mib)).start()?;
+    let cluster = Host::optimized()?.cluster(3).drive_size(&format!("{}MiB", 16 * size_mib)).start()?;
     cluster.create_volume("v", &format!("{size_mib}MiB"))?;
     cluster.fio("n1", "v", &fill_options(size_mib))?.finish()?;
     wait_for_writeback(&cluster)?;

@@ -68,7 +68,7 @@ pub fn run(args: &Args) -> Result<()> {
         return Ok(());
     }
     prerequisites::require(&["fio"])?;
-    let host = Host::dist()?;
+    let host = Host::optimized()?;
     let mut builds = vec![Build { name: CURRENT, host: host.clone() }];
     if let Some(dir) = &args.before {
         ensure!(

@@ -1,8 +1,8 @@
-//! Backups, restores, policies and drills. `cargo xtask backups` runs the tests that need an S3 server.
+//! Backups, restores, policies and drills.
 
 mod directory;
+mod memory;
 mod s3;
-mod speed;
 mod standby;
 mod tiers;
 

@@ -20,7 +20,11 @@ struct Garage<'a> {
 
 impl Garage<'_> {
     fn start(cluster: &Cluster) -> Result<Garage<'_>> {
-        cluster.program("garage").arg("--version").run().context("run `cargo xtask backups`")?;
+        cluster
+            .program("garage")
+            .arg("--version")
+            .run()
+            .context("run `cargo xtask verify --suite backups`")?;
         let listeners = [TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?];
         let (api, rpc) = (listeners[0].local_addr()?, listeners[1].local_addr()?);
         drop(listeners);
@@ -62,7 +66,7 @@ impl Garage<'_> {
 }
 
 #[test]
-#[ignore = "needs garage; run `cargo xtask backups`"]
+#[ignore = "needs garage"]
 fn backups_on_s3_survive_the_death_of_nodes_and_of_the_server() -> Result<()> {
     let cluster = Host::shared()?.cluster(4).start()?;
     cluster.ctl("dev up --backup")?;

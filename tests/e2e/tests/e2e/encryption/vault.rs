@@ -26,7 +26,7 @@ struct Vault<'a> {
 
 impl Vault<'_> {
     fn start(cluster: &Cluster) -> Result<Vault<'_>> {
-        cluster.program("vault").arg("version").run().context("run `cargo xtask vault`")?;
+        cluster.program("vault").arg("version").run().context("run `cargo xtask verify --suite vault`")?;
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
         let script = format!(
             "exec vault server -dev-tls -dev-tls-cert-dir=. -dev-listen-address={address} -dev-root-token-id=root \
@@ -59,7 +59,7 @@ impl Vault<'_> {
 }
 
 #[test]
-#[ignore = "needs Vault; run `cargo xtask vault`"]
+#[ignore = "needs Vault"]
 fn vault_wraps_the_keys_and_its_outage_does_not_stop_running_guests() -> Result<()> {
     let cluster = Host::shared()?.cluster(3).drive_size("256MiB").start()?;
     let mut vault = Vault::start(&cluster)?;

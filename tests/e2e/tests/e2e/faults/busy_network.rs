@@ -27,7 +27,7 @@ const LINK_DOWN: &str = "link down";
 #[test]
 #[ignore = "takes two minutes; needs root and /dev/fuse"]
 fn twenty_guests_fill_a_gigabit_link_and_only_a_slow_drive_is_dropped() -> Result<()> {
-    let host = Host::release()?;
+    let host = Host::optimized_with_test_tools()?;
     prerequisites::require(&["ip", "tc"])?;
     if std::env::var_os(INSIDE).is_none() {
         // The test harness names each thread after its test.

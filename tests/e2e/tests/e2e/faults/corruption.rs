@@ -21,7 +21,7 @@ fn corrupted_blocks_are_never_returned_and_get_repaired() -> Result<()> {
 #[test]
 #[ignore = "takes a minute"]
 fn a_thousand_corrupted_blocks_get_repaired() -> Result<()> {
-    corrupt_and_repair(&Host::release()?, 1000)
+    corrupt_and_repair(&Host::optimized()?, 1000)
 }
 
 /// On the drive of n2, corrupts `count` blocks of an idle volume and a quarter as many of one under load.

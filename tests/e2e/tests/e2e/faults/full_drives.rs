@@ -59,7 +59,7 @@ fn full_cluster_recovers_when_a_volume_is_deleted() -> Result<()> {
 #[test]
 #[ignore = "takes several minutes"]
 fn full_cluster_recovers_ten_times_when_space_is_discarded() -> Result<()> {
-    let host = Host::release()?;
+    let host = Host::optimized()?;
     prerequisites::require(&["fio"])?;
     let cluster = start_cluster(&host)?;
     let pids = cluster.pids(None)?;

@@ -19,7 +19,7 @@ fn outdated_backup_is_completed_from_the_drives() -> Result<()> {
 #[ignore = "takes several minutes"]
 fn backup_that_is_ten_thousand_commands_old_is_completed_from_the_drives() -> Result<()> {
     // Each snapshot that `age_backup` keeps takes 16 MiB.
-    restore_from_backup(Host::release()?.cluster(4).drive_size("2GiB").start()?, 10_000)
+    restore_from_backup(Host::optimized()?.cluster(4).drive_size("2GiB").start()?, 10_000)
 }
 
 #[test]
@@ -28,9 +28,9 @@ fn metadata_is_recovered_from_the_drives_alone() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs a release build"]
+#[ignore = "needs optimized binaries"]
 fn metadata_is_recovered_from_the_drives_with_release_binaries() -> Result<()> {
-    recover_from_drives(&Host::release()?)
+    recover_from_drives(&Host::optimized()?)
 }
 
 /// Deletes the state of killed metads. The file with the listen address stays, so they keep their addresses.

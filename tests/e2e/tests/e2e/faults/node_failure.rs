@@ -1,11 +1,11 @@
 //! Daemons are killed, stopped and restarted under load.
 //!
-//! Most long tests here run the scenarios of [`e2e::failover`], which hold the assertions.
+//! Most tests here run the scenarios of [`e2e::failover`], which hold the assertions.
 
 use crate::MIB;
 use anyhow::{Context, Result, ensure};
-use e2e::failover::{self, VOLUME};
-use e2e::{Cluster, Host, Json, eventually, qemu, settled, wait_until};
+use e2e::failover::{Scenarios, VOLUME};
+use e2e::{Cluster, Host, Json, eventually, prerequisites, qemu, settled, wait_until};
 
 #[test]
 fn writes_survive_a_killed_replica_and_a_crash_of_all_daemons() -> Result<()> {
@@ -35,9 +35,55 @@ fn writes_survive_a_killed_replica_and_a_crash_of_all_daemons() -> Result<()> {
 }
 
 #[test]
+fn a_guest_keeps_writing_while_metad_elects_a_new_leader() -> Result<()> {
+    let scenarios = Scenarios::short()?;
+    scenarios.kill_metad_leader()?;
+    scenarios.cluster.destroy()
+}
+
+#[test]
+fn a_guest_finds_its_writes_on_the_node_that_takes_over() -> Result<()> {
+    if !prerequisites::available(&["qemu-io"])? {
+        return Ok(());
+    }
+    let scenarios = Scenarios::short()?;
+    scenarios.take_over_for_writing("KILL", "")?;
+    scenarios.cluster.destroy()
+}
+
+#[test]
+fn a_guest_keeps_writing_while_each_node_restarts() -> Result<()> {
+    let scenarios = Scenarios::short()?;
+    scenarios.rolling_restart(&scenarios.cluster.nodes())?;
+    scenarios.cluster.destroy()
+}
+
+#[test]
+fn a_guest_keeps_writing_while_a_lost_replica_is_rebuilt() -> Result<()> {
+    let cluster = Host::shared()?.cluster(4).set("down_out=5s").start()?;
+    cluster.create_volume(VOLUME, "16MiB")?;
+    let victim = cluster.remote_replica(VOLUME)?;
+    let mut guest = cluster.start_load("n1", VOLUME, "v.log", "--depth 1")?;
+    guest.wait_for_writes(300)?;
+    cluster.kill(&victim)?;
+    eventually(120, || ensure_rebuilt_without(&cluster.show(VOLUME)?, &victim))?;
+    guest.stop()?;
+    cluster.verify(VOLUME)?;
+    cluster.check("n1", VOLUME, "v.log")?;
+    cluster.destroy()
+}
+
+/// Fails unless `volume`, the output of `volume show`, is healthy and has no replica on `node`.
+fn ensure_rebuilt_without(volume: &serde_json::Value, node: &str) -> Result<()> {
+    let uses_node = volume.strings("chunks/0/replicas", "node")?.iter().any(|name| name == node);
+    ensure!(volume["state"] == "healthy" && !uses_node, "not rebuilt: {volume}");
+    Ok(())
+}
+
+#[test]
 #[ignore = "takes a minute"]
 fn writes_survive_ten_crashes_of_all_daemons() -> Result<()> {
-    let cluster = failover::cluster("256MiB")?;
+    let cluster = Scenarios::long("256MiB")?.cluster;
     for round in 1..=10 {
         let log = format!("round{round}.log");
         let mut guest = cluster.start_load("n1", VOLUME, &log, "")?;
@@ -54,63 +100,63 @@ fn writes_survive_ten_crashes_of_all_daemons() -> Result<()> {
 #[test]
 #[ignore = "takes over a minute"]
 fn fio_sees_no_error_when_a_replica_is_killed() -> Result<()> {
-    let cluster = failover::cluster("1GiB")?;
-    failover::kill_replica_under_fio(&cluster)?;
-    cluster.destroy()
+    let scenarios = Scenarios::long("1GiB")?;
+    scenarios.kill_replica_under_fio()?;
+    scenarios.cluster.destroy()
 }
 
 #[test]
 #[ignore = "takes a minute"]
 fn guest_sees_no_error_when_a_replica_dies_or_hangs() -> Result<()> {
-    let cluster = failover::cluster("256MiB")?;
+    let scenarios = Scenarios::long("256MiB")?;
     for (signal, also) in [("KILL", ""), ("STOP", ""), ("STOP", "metad-leader")] {
-        failover::fail_replica(&cluster, signal, also)?;
+        scenarios.fail_replica(signal, also)?;
     }
-    cluster.destroy()
+    scenarios.cluster.destroy()
 }
 
 #[test]
 #[ignore = "takes a minute"]
 fn another_node_takes_over_when_the_guests_node_dies_or_hangs() -> Result<()> {
-    let cluster = failover::cluster("256MiB")?;
-    failover::hand_over(&cluster)?;
-    failover::take_over_for_reading(&cluster)?;
+    let scenarios = Scenarios::long("256MiB")?;
+    scenarios.hand_over()?;
+    scenarios.take_over_for_reading()?;
     for (signal, also) in [("KILL", ""), ("STOP", ""), ("STOP", "metad-leader")] {
-        failover::take_over_for_writing(&cluster, signal, also)?;
+        scenarios.take_over_for_writing(signal, also)?;
     }
-    cluster.destroy()
+    scenarios.cluster.destroy()
 }
 
 #[test]
-#[ignore = "needs a release build"]
+#[ignore = "needs optimized binaries"]
 fn reconnecting_guest_survives_a_crash_of_its_blockd() -> Result<()> {
-    let cluster = failover::cluster("256MiB")?;
-    failover::restart_after_crash(&cluster)?;
-    cluster.destroy()
+    let scenarios = Scenarios::long("256MiB")?;
+    scenarios.restart_after_crash()?;
+    scenarios.cluster.destroy()
 }
 
 #[test]
 #[ignore = "takes two minutes"]
 fn guest_sees_no_error_during_a_rolling_restart() -> Result<()> {
-    let cluster = failover::cluster("1GiB")?;
-    let nodes = cluster.nodes();
-    failover::rolling_restart(&cluster, &nodes[1..])?;
-    failover::rolling_restart(&cluster, &nodes[..1])?;
-    cluster.destroy()
+    let scenarios = Scenarios::long("1GiB")?;
+    let nodes = scenarios.cluster.nodes();
+    scenarios.rolling_restart(&nodes[1..])?;
+    scenarios.rolling_restart(&nodes[..1])?;
+    scenarios.cluster.destroy()
 }
 
 #[test]
-#[ignore = "needs a release build"]
+#[ignore = "needs optimized binaries"]
 fn io_and_administration_continue_when_the_metad_leader_is_killed() -> Result<()> {
-    let cluster = failover::cluster("256MiB")?;
-    failover::kill_metad_leader(&cluster)?;
-    cluster.destroy()
+    let scenarios = Scenarios::long("256MiB")?;
+    scenarios.kill_metad_leader()?;
+    scenarios.cluster.destroy()
 }
 
 #[test]
-#[ignore = "needs a release build"]
+#[ignore = "needs optimized binaries"]
 fn resync_moves_no_more_than_the_replica_missed() -> Result<()> {
-    let cluster = failover::cluster("1GiB")?;
+    let cluster = Scenarios::long("1GiB")?.cluster;
     // Data that the resync must not move again.
     cluster.fio("n1", VOLUME, "--rw=write --bs=1m --iodepth=8 --size=256m")?.finish()?;
     let victim = cluster.remote_replica(VOLUME)?;
@@ -154,7 +200,7 @@ fn resynced_bytes(cluster: &Cluster) -> Result<u64> {
 #[test]
 #[ignore = "takes over a minute"]
 fn replicas_of_a_lost_node_are_rebuilt_elsewhere() -> Result<()> {
-    let cluster = Host::release()?.cluster(7).drive_size("2GiB").set("down_out=20s").start()?;
+    let cluster = Host::optimized()?.cluster(7).drive_size("2GiB").set("down_out=20s").start()?;
     let volumes = ["attached", "detached"];
     for volume in volumes {
         cluster.create_volume(volume, "1GiB")?;
@@ -174,11 +220,7 @@ fn replicas_of_a_lost_node_are_rebuilt_elsewhere() -> Result<()> {
         for (seen, volume) in showed_estimate.iter_mut().zip(&shown) {
             *seen |= volume["resync"]["left_seconds"].is_u64();
         }
-        for volume in shown {
-            let uses_victim = volume.strings("chunks/0/replicas", "node")?.contains(&victim);
-            ensure!(volume["state"] == "healthy" && !uses_victim, "not rebuilt: {volume}");
-        }
-        Ok(())
+        shown.iter().try_for_each(|volume| ensure_rebuilt_without(volume, &victim))
     })?;
     guest.stop()?;
     assert_eq!(showed_estimate, [true; 2], "`volume show` must estimate the remaining time of each rebuild");

@@ -27,7 +27,7 @@ fn flushed_writes_survive_power_loss() -> Result<()> {
 #[test]
 #[ignore = "takes several minutes; needs root and /dev/fuse"]
 fn flushed_writes_survive_ten_power_losses_of_seven_nodes() -> Result<()> {
-    let host = Host::release()?;
+    let host = Host::optimized_with_test_tools()?;
     cut_power_repeatedly(&host, &mut mount(&host)?.context(NEEDS)?, 7, 10)
 }
 

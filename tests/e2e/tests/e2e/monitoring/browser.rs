@@ -18,7 +18,7 @@ const SECTIONS: [&str; 7] = ["overview", "volumes", "backups", "nodes", "jobs", 
 const PASSWORD: &str = "//input[@type='password']";
 
 #[test]
-#[ignore = "needs Chromium; run `cargo xtask monitoring`"]
+#[ignore = "needs Chromium"]
 fn a_browser_manages_volumes_and_follows_failures() -> Result<()> {
     prerequisites::require(&["chromium", "chromedriver"])?;
     let cluster = Host::exclusive()?.cluster(4).set("trash=1h").start()?;
@@ -49,7 +49,7 @@ fn a_browser_manages_volumes_and_follows_failures() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs Chromium; run `cargo xtask monitoring`"]
+#[ignore = "needs Chromium"]
 fn a_browser_backs_up_and_restores_a_volume() -> Result<()> {
     prerequisites::require(&["chromium", "chromedriver"])?;
     let cluster = Host::exclusive()?.cluster(3).start()?;

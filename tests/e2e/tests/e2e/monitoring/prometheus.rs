@@ -109,7 +109,7 @@ fn substitute(query: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs Prometheus; run `cargo xtask monitoring`"]
+#[ignore = "needs Prometheus"]
 fn prometheus_agrees_with_fio_and_feeds_the_dashboard_and_the_alerts() -> Result<()> {
     prerequisites::require(&["prometheus", "promtool", "fio"])?;
     // The fourth node gives the cluster a capacity after the loss of one.

@@ -86,7 +86,7 @@ fn rules_and_dashboard_use_only_documented_metrics() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs promtool; run `cargo xtask monitoring`"]
+#[ignore = "needs promtool"]
 fn rules_pass_their_unit_tests() -> Result<()> {
     prerequisites::require(&["promtool"])?;
     Command::new("promtool").words("test rules").args(unit_test_files()?).run().map(drop)

@@ -85,7 +85,7 @@ fn ensure_one_copy_per_zone(cluster: &Cluster) -> Result<()> {
 #[test]
 #[ignore = "takes a minute"]
 fn losing_a_zone_and_then_all_metadata_loses_neither_data_nor_pools() -> Result<()> {
-    let cluster = Host::release()?.cluster(6).set("down_out=5s").start()?;
+    let cluster = Host::optimized()?.cluster(6).set("down_out=5s").start()?;
     cluster.create_volume("v", "128MiB --chunk-size 16MiB")?;
     for node in cluster.nodes() {
         cluster.restart_with(node.as_str(), "zone", &format!("\"zone-{}\"", zone_of(node.as_str())))?;

@@ -1,10 +1,9 @@
 //! Nodes with several shards (`docs/guides/shards.md`). `BLOCKD_TEST_SHARDS=2` runs all other tests with shards.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use client::nbd_client::{Client, Settings};
-use e2e::{Cluster, Host, Json, Run, eventually, prerequisites, qemu, vhost_user};
+use e2e::{Cluster, Host, Json, eventually, prerequisites, qemu, vhost_user};
 use serde_json::Value;
-use std::path::PathBuf;
 
 /// The volumes. Their branches are consecutive, so that each of three shards owns at least one.
 const VOLUMES: [&str; 4] = ["a", "b", "c", "d"];
@@ -104,49 +103,5 @@ fn volumes_are_served_by_their_shards_whatever_their_number() -> Result<()> {
     }
     shards(&cluster, "n1", 2, 2, 0)?;
     VOLUMES.iter().try_for_each(|volume| cluster.verify(volume))?;
-    cluster.destroy()
-}
-
-/// Replaces the daemons of a release without shards one at a time, and then restarts each node with two shards.
-#[test]
-#[ignore = "needs the programs of the previous release in the directory BLOCKD_PREVIOUS_BIN_DIR"]
-fn cluster_of_the_previous_release_gains_shards_under_load() -> Result<()> {
-    let Some(previous) = std::env::var_os("BLOCKD_PREVIOUS_BIN_DIR").map(PathBuf::from) else {
-        eprintln!("SKIPPED: BLOCKD_PREVIOUS_BIN_DIR is not set");
-        return Ok(());
-    };
-    let host = Host::shared()?;
-    let cluster = host.with_binaries(&previous).cluster(3).shards(1).start()?;
-    let current = |args: &str| host.command("blockctl").arg("--dir").arg(cluster.dir()).words(args).run();
-    let mut loads = Vec::new();
-    for (volume, node) in VOLUMES.into_iter().zip(["n1", "n2"]) {
-        cluster.create_volume(volume, "32MiB")?;
-        loads.push(cluster.start_load(node, volume, volume, "--reconnect --depth 2")?);
-    }
-    let mut restart = |daemon: &str| {
-        cluster.signal(daemon, "TERM")?;
-        current(&format!("dev start {daemon}"))?;
-        loads.iter_mut().try_for_each(|load| load.wait_for_writes(200))?;
-        VOLUMES[..2].iter().try_for_each(|volume| cluster.wait(volume, "healthy"))
-    };
-    for number in 1..=3 {
-        restart(&format!("m{number}"))?;
-        cluster.set_shards(&format!("n{number}"), 2)?;
-        restart(&format!("n{number}"))?;
-    }
-    for node in cluster.nodes() {
-        eventually(60, || {
-            let shown = current(&format!("node show {node}"))?;
-            ensure!(shown.contains("1 (2 after a restart of blockd)"), "{shown}");
-            Ok(())
-        })?;
-        restart(&node)?;
-        assert_eq!(cluster.shard_metric(&node, "blockd_shard_drives")?.len(), 2);
-    }
-    for (load, volume) in loads.into_iter().zip(VOLUMES) {
-        load.stop()?;
-        cluster.verify(volume)?;
-        eventually(30, || cluster.check("n3", volume, volume)).context("the data is not intact")?;
-    }
     cluster.destroy()
 }

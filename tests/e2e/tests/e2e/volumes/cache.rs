@@ -1,6 +1,6 @@
 //! The read cache: twenty clones of a template whose only replica is on another node.
 //!
-//! The tests with Redis need `redis-server`. Run them with `cargo test -p e2e -- --ignored volumes::cache`.
+//! The tests with Redis need `redis-server`. Run them with `cargo xtask verify --suite volumes --test cache`.
 
 use crate::{MIB, random_bytes};
 use anyhow::{Result, ensure};

@@ -42,9 +42,9 @@ fn a_hundred_clones_take_no_space() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs a release build"]
+#[ignore = "needs optimized binaries"]
 fn clones_take_no_space_with_release_binaries() -> Result<()> {
-    let host = Host::release()?;
+    let host = Host::optimized()?;
     check_copy_on_write(cluster_with_template(&host)?)?;
     create_a_hundred_clones(cluster_with_template(&host)?)
 }

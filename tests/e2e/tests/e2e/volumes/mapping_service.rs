@@ -262,7 +262,7 @@ fn remote_device_leaves_a_hung_node_and_outlasts_a_blocked_volume() -> Result<()
     if !can_map()? {
         return Ok(());
     }
-    let cluster = start_cluster(Host::release()?)?;
+    let cluster = start_cluster(Host::optimized()?)?;
     cluster.nodes().iter().try_for_each(|node| cluster.enable_nbd_tcp(node).map(drop))?;
     cluster.wait(VOLUME, "healthy")?;
     let worker = Worker::start(&cluster, "a")?;

@@ -98,7 +98,7 @@ fn space_model_counts_only_visible_extents() {
 }
 
 fn start_cluster(settings: &[&str]) -> Result<Cluster> {
-    let host = Host::release()?;
+    let host = Host::optimized()?;
     prerequisites::require(&["fio", "qemu-img", "qemu-io"])?;
     let builder = host.cluster(7).drive_size("2GiB");
     let cluster = settings.iter().fold(builder, |builder, setting| builder.set(setting)).start()?;

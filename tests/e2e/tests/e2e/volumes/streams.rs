@@ -113,7 +113,7 @@ fn imported_increments_reproduce_every_snapshot() -> Result<()> {
 #[ignore = "takes a minute"]
 fn twenty_snapshots_are_replicated_to_another_cluster() -> Result<()> {
     const SNAPSHOTS: u64 = 20;
-    let host = Host::release()?;
+    let host = Host::optimized()?;
     prerequisites::require(&["qemu-img", "qemu-io"])?;
     let source = host.cluster(3).drive_size("1GiB").start()?;
     let target = host.cluster(3).drive_size("1GiB").start()?;

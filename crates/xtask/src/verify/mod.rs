@@ -1,0 +1,66 @@
+//! `cargo xtask verify`: the two levels of checks.
+//!
+//! The [default level](default) is the README's test command, and CI runs it for every change. `--all` runs every
+//! [suite](suites), the first of which is the default level. No test is outside these two: the default level fails if
+//! an ignored test belongs to no suite.
+
+mod default;
+mod harness;
+mod results;
+mod runner;
+mod suites;
+
+use anyhow::{Result, ensure};
+use clap::builder::PossibleValuesParser;
+use suites::SUITES;
+
+#[derive(clap::Args)]
+#[command(group(clap::ArgGroup::new("level").args(["all", "suite", "list"])))]
+pub struct Options {
+    /// Run every suite (needs root). What has passed on the same source is not run again
+    #[arg(long)]
+    all: bool,
+    /// With --all, forget the results of earlier runs first
+    #[arg(long, conflicts_with_all = ["suite", "list"], requires = "all")]
+    restart: bool,
+    /// Run these suites, separated by commas, even if they have passed
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = suite_names())]
+    suite: Vec<String>,
+    /// With --suite, run only the tests whose names contain this text. The result is not saved
+    #[arg(long, value_name = "TEXT", conflicts_with_all = ["all", "list"], requires = "suite")]
+    test: Option<String>,
+    /// Describe the suites, and show their last results
+    #[arg(long)]
+    list: bool,
+}
+
+fn suite_names() -> PossibleValuesParser {
+    PossibleValuesParser::new(SUITES.iter().map(|suite| suite.name))
+}
+
+pub fn run(options: &Options) -> Result<()> {
+    if options.list {
+        SUITES.iter().for_each(|suite| println!("{:<13}{}", suite.name, suite.description));
+        println!("\n{}", results::Results::load()?.table());
+        return Ok(());
+    }
+    if !options.all && options.suite.is_empty() {
+        return default::run(default::Skips::FollowEnvironment);
+    }
+    let is_chosen =
+        |suite: &&suites::Suite| options.all || options.suite.iter().any(|name| name == suite.name);
+    let chosen = Vec::from_iter(SUITES.iter().filter(is_chosen));
+    if let Some(suite) = chosen.iter().find(|suite| suite.needs_root) {
+        ensure!(
+            rustix::process::geteuid().is_root(),
+            "the suite {} needs root; run this command as root, or choose other suites with --suite",
+            suite.name
+        );
+    }
+    let mode = match &options.test {
+        Some(text) => runner::Mode::Only(text),
+        None if options.all && !options.restart => runner::Mode::Resume,
+        None => runner::Mode::Repeat,
+    };
+    runner::run(&chosen, mode)
+}

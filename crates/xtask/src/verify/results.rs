@@ -1,0 +1,203 @@
+//! The results of the suites, saved after each test so that an interrupted run can resume.
+
+use super::suites::SUITES;
+use anyhow::{Context, Result};
+use e2e::{Run, binaries};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+/// Returns the directory of the saved results and of the tests' logs.
+pub fn directory() -> PathBuf {
+    binaries::target_dir().join("verify")
+}
+
+/// Identifies the source in the work tree: by its commit, such as `191fd9c9`, or with uncommitted changes by the
+/// commit and a hash of all files, such as `191fd9c9+5be01a`.
+pub fn source_id() -> Result<String> {
+    // An index of its own leaves the user's staged changes alone.
+    let scratch = tempfile::tempdir()?;
+    let git = |args: &str| {
+        let output =
+            Command::new("git").env("GIT_INDEX_FILE", scratch.path().join("index")).words(args).run();
+        output.map(|text| text.trim().to_owned()).context("the suites must run in a git checkout")
+    };
+    let commit = git("rev-parse --short=8 HEAD")?;
+    git("read-tree HEAD")?;
+    git("add --all")?;
+    let tree = git("write-tree")?;
+    Ok(if tree == git("rev-parse HEAD^{tree}")? { commit } else { format!("{commit}+{}", &tree[..6]) })
+}
+
+/// The attempts at one test, or at a suite that is a single check.
+#[derive(Default, Serialize, Deserialize)]
+struct Attempts {
+    /// Whether the last attempt has passed.
+    passed: bool,
+    /// The number of attempts that have failed.
+    failures: u32,
+    /// The duration of the last attempt.
+    duration: Duration,
+}
+
+/// What is known about one suite on one source.
+#[derive(Serialize, Deserialize)]
+struct SuiteResult {
+    source: String,
+    /// Has an entry for every test of the suite, including those that have not run yet.
+    tests: BTreeMap<String, Attempts>,
+}
+
+impl SuiteResult {
+    fn summary(&self) -> String {
+        let total = self.tests.len();
+        let passed = self.tests.values().filter(|test| test.passed).count();
+        let failed = self.tests.values().filter(|test| !test.passed && test.failures > 0).count();
+        // A test that passes only when it is repeated is unreliable, which the table must not hide.
+        let retried = self.tests.values().filter(|test| test.passed && test.failures > 0).count();
+        match (failed, retried) {
+            (0, _) if passed < total => format!("interrupted ({passed} of {total})"),
+            (0, 0) => "passed".into(),
+            (0, _) => format!("passed ({retried} on a retry)"),
+            _ => format!("FAILED ({failed} of {total})"),
+        }
+    }
+}
+
+/// The last result of each suite, and of each build that suites share.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Results {
+    suites: BTreeMap<String, SuiteResult>,
+}
+
+impl Results {
+    /// Reads the saved results. There are none before the first run.
+    pub fn load() -> Result<Results> {
+        let path = directory().join("results.json");
+        if !path.exists() {
+            return Ok(Results::default());
+        }
+        let results = serde_json::from_slice(&std::fs::read(&path)?);
+        results.with_context(|| format!("cannot read the results in {}; delete that file", path.display()))
+    }
+
+    pub fn save(&self) -> Result<()> {
+        std::fs::create_dir_all(directory())?;
+        let mut file = tempfile::NamedTempFile::new_in(directory())?;
+        serde_json::to_writer_pretty(&mut file, self)?;
+        file.persist(directory().join("results.json"))?;
+        Ok(())
+    }
+
+    /// Discards the result of a suite.
+    pub fn forget(&mut self, suite: &str) {
+        self.suites.remove(suite);
+    }
+
+    /// Starts or continues a suite that consists of `tests`. A result from another source is discarded.
+    pub fn begin(&mut self, suite: &str, source: &str, tests: impl Iterator<Item = String>) {
+        if self.suites.get(suite).is_none_or(|result| result.source != source) {
+            let tests = tests.map(|test| (test, Attempts::default())).collect();
+            self.suites.insert(suite.into(), SuiteResult { source: source.into(), tests });
+        }
+    }
+
+    /// Records an attempt at a test. It has no effect unless the suite has begun.
+    pub fn record(&mut self, suite: &str, test: &str, passed: bool, duration: Duration) {
+        if let Some(result) = self.suites.get_mut(suite) {
+            let attempts = result.tests.entry(test.into()).or_default();
+            *attempts = Attempts { passed, failures: attempts.failures + u32::from(!passed), duration };
+        }
+    }
+
+    /// Returns whether a test of a suite that has begun has passed.
+    pub fn test_has_passed(&self, suite: &str, test: &str) -> bool {
+        self.suites.get(suite).and_then(|result| result.tests.get(test)).is_some_and(|test| test.passed)
+    }
+
+    /// Returns whether the whole suite has passed on `source`.
+    pub fn has_passed(&self, suite: &str, source: &str) -> bool {
+        let result = self.suites.get(suite);
+        result.is_some_and(|result| result.source == source && result.tests.values().all(|test| test.passed))
+    }
+
+    /// Returns the table of all suites, with their last results.
+    pub fn table(&self) -> String {
+        let mut table = String::new();
+        let mut row = |suite: &str, result: &str, duration: &str, commit: &str| {
+            let line = format!("{suite:<14}{result:<24}{duration:>8}  {commit}");
+            writeln!(table, "{}", line.trim_end()).expect("writing to a string");
+        };
+        row("SUITE", "RESULT", "DURATION", "COMMIT");
+        let mut total = Duration::ZERO;
+        for name in std::iter::once(super::runner::BUILD).chain(SUITES.iter().map(|suite| suite.name)) {
+            match self.suites.get(name) {
+                Some(result) => {
+                    let duration = result.tests.values().map(|test| test.duration).sum();
+                    total += duration;
+                    row(name, &result.summary(), &clock_time(duration), &result.source);
+                }
+                None => row(name, "not run", "", ""),
+            }
+        }
+        row("total", "", &clock_time(total), "");
+        table
+    }
+}
+
+/// Formats a duration as hours, minutes and seconds, such as `0:04:09`.
+pub fn clock_time(duration: Duration) -> String {
+    let secs = duration.as_secs();
+    format!("{}:{:02}:{:02}", secs / 3600, secs / 60 % 60, secs % 60)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    fn begin(results: &mut Results, source: &str) {
+        results.begin("faults", source, ["a", "b"].map(String::from).into_iter());
+    }
+
+    fn row(results: &Results) -> String {
+        let table = results.table();
+        let line = table.lines().find(|line| line.starts_with("faults")).unwrap();
+        Vec::from_iter(line.split_whitespace()).join(" ")
+    }
+
+    #[test]
+    fn a_suite_resumes_only_on_the_same_source() {
+        let mut results = Results::default();
+        begin(&mut results, "one");
+        results.record("faults", "a", true, MINUTE);
+        assert_eq!(row(&results), "faults interrupted (1 of 2) 0:01:00 one");
+        assert!(!results.has_passed("faults", "one"));
+
+        begin(&mut results, "one");
+        assert!(results.test_has_passed("faults", "a"));
+        results.record("faults", "b", true, MINUTE);
+        assert_eq!(row(&results), "faults passed 0:02:00 one");
+        assert!(results.has_passed("faults", "one"));
+        assert!(!results.has_passed("faults", "two"));
+
+        begin(&mut results, "two");
+        assert!(!results.test_has_passed("faults", "a"));
+    }
+
+    #[test]
+    fn the_table_shows_failures_and_retries() {
+        let mut results = Results::default();
+        assert_eq!(row(&results), "faults not run");
+        begin(&mut results, "one");
+        results.record("faults", "a", false, MINUTE);
+        results.record("faults", "b", true, MINUTE);
+        assert_eq!(row(&results), "faults FAILED (1 of 2) 0:02:00 one");
+        results.record("faults", "a", true, MINUTE);
+        assert_eq!(row(&results), "faults passed (1 on a retry) 0:02:00 one");
+    }
+}

@@ -1,0 +1,245 @@
+//! Prepares what the chosen suites need, runs them one test at a time, and records their results.
+
+use super::harness::{self, IgnoredTest};
+use super::results::{self, Results, clock_time};
+use super::suites::{self, Need, Suite, Work};
+use crate::{package, previous};
+use anyhow::{Context, Result, ensure};
+use e2e::{Run, binaries, prerequisites};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::fs::File;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// The name under which the table shows the builds and installations that the suites share.
+pub const BUILD: &str = "(build)";
+/// The time after which a test is killed, in the syntax of `timeout`. The longest test needs less than half of it.
+const TEST_TIMEOUT: &str = "90m";
+/// The exit code of `timeout` if the time was up.
+const EXIT_TIMED_OUT: i32 = 124;
+/// The number of lines of a failed test's log that are printed.
+const LOG_TAIL_LINES: usize = 40;
+
+/// Which tests of the chosen suites run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Mode<'a> {
+    /// Those that have not yet passed on the current source.
+    Resume,
+    /// All of them.
+    Repeat,
+    /// Those whose names contain this text.
+    Only(&'a str),
+}
+
+/// The environment variables that tell tests where to find something.
+type Variables = Vec<(&'static str, OsString)>;
+
+struct Runner<'a> {
+    mode: Mode<'a>,
+    source: String,
+    results: Results,
+    /// A run of some tests, or of programs that were built elsewhere, says nothing about a suite on this source.
+    saves_results: bool,
+    tests: Vec<IgnoredTest>,
+    /// What has been built or installed successfully.
+    prepared: BTreeMap<Need, Variables>,
+}
+
+/// Runs `chosen`, even after a suite has failed, and prints the table of results.
+pub fn run(chosen: &[&Suite], mode: Mode) -> Result<()> {
+    let saves_results = !matches!(mode, Mode::Only(_)) && std::env::var_os("BLOCKD_BIN_DIR").is_none();
+    let mut runner = Runner {
+        mode,
+        source: results::source_id()?,
+        results: if saves_results { Results::load()? } else { Results::default() },
+        saves_results,
+        tests: Vec::new(),
+        prepared: BTreeMap::new(),
+    };
+    if mode == Mode::Repeat {
+        chosen.iter().for_each(|suite| runner.results.forget(suite.name));
+        if chosen.len() == suites::SUITES.len() {
+            runner.results.forget(BUILD);
+        }
+    }
+    let pending = Vec::from_iter(chosen.iter().copied().filter(|suite| !runner.has_passed(suite)));
+    let result = runner.prepare(&pending).and_then(|()| pending.iter().try_for_each(|s| runner.run_suite(s)));
+    if saves_results {
+        print!("\n{}", runner.results.table());
+    }
+    result?;
+    let failed =
+        Vec::from_iter(chosen.iter().filter(|suite| !runner.has_passed(suite)).map(|suite| suite.name));
+    ensure!(failed.is_empty(), "to repeat the suites that failed, pass `--suite {}`", failed.join(","));
+    Ok(())
+}
+
+impl Runner<'_> {
+    fn has_passed(&self, suite: &Suite) -> bool {
+        self.results.has_passed(suite.name, &self.source)
+    }
+
+    /// Builds and installs everything before the first test, so that no build disturbs a test.
+    fn prepare(&mut self, pending: &[&Suite]) -> Result<()> {
+        if !pending.iter().any(|suite| matches!(suite.work, Work::Tests(_)) || !suite.needs.is_empty()) {
+            return Ok(());
+        }
+        self.results.begin(BUILD, &self.source, std::iter::empty());
+        let start = Instant::now();
+        if pending.iter().any(|suite| matches!(suite.work, Work::Tests(_))) {
+            self.tests = harness::ignored_tests(&harness::build_all()?)?;
+            self.record_build("tests", true, start.elapsed())?;
+        }
+        for need in BTreeSet::from_iter(pending.iter().flat_map(|suite| suite.needs)) {
+            let start = Instant::now();
+            // Only the suites that need it fail, so that one missing tool does not cost a whole run.
+            let variables = provide(*need).inspect_err(|error| eprintln!("error: {error:#}"));
+            self.record_build(&format!("{need:?}"), variables.is_ok(), start.elapsed())?;
+            self.prepared.extend(variables.ok().map(|variables| (*need, variables)));
+        }
+        Ok(())
+    }
+
+    /// Keeps the duration of the first build. A resumed run finds everything up to date.
+    fn record_build(&mut self, name: &str, passed: bool, duration: Duration) -> Result<()> {
+        if passed && self.results.test_has_passed(BUILD, name) {
+            return Ok(());
+        }
+        self.record(BUILD, name, passed, duration)
+    }
+
+    fn record(&mut self, suite: &str, test: &str, passed: bool, duration: Duration) -> Result<()> {
+        self.results.record(suite, test, passed, duration);
+        if self.saves_results {
+            ensure!(
+                results::source_id()? == self.source,
+                "the source has changed during the run, so the result of {test} is not saved; run the command again"
+            );
+            self.results.save()?;
+        }
+        Ok(())
+    }
+
+    /// Fails only if the run cannot continue. A failed test is recorded.
+    fn run_suite(&mut self, suite: &Suite) -> Result<()> {
+        eprintln!("\n=== {}: {}", suite.name, suite.description);
+        let mut names = match suite.work {
+            Work::Check(_) => vec![suite.name.to_owned()],
+            Work::Tests(_) => {
+                let names = self.tests.iter().map(IgnoredTest::full_name);
+                names.filter(|name| suites::suite_of(name) == Some(suite.name)).collect()
+            }
+        };
+        if let Mode::Only(text) = self.mode {
+            names.retain(|name| name.contains(text));
+            ensure!(!names.is_empty(), "no test of the suite {} has `{text}` in its name", suite.name);
+        }
+        ensure!(
+            !names.is_empty(),
+            "the suite {} has no tests; `cargo xtask verify` explains why",
+            suite.name
+        );
+        self.results.begin(suite.name, &self.source, names.iter().cloned());
+        names.retain(|name| !self.results.test_has_passed(suite.name, name));
+        for name in names {
+            let start = Instant::now();
+            let result = self.variables(suite).and_then(|variables| match suite.work {
+                Work::Check(check) => check(),
+                Work::Tests(_) => self.run_test(&name, variables),
+            });
+            let duration = start.elapsed();
+            eprintln!(
+                "{}  {}  {name}",
+                if result.is_ok() { "passed" } else { "FAILED" },
+                clock_time(duration)
+            );
+            let passed = result.inspect_err(|error| eprintln!("{error:#}")).is_ok();
+            self.record(suite.name, &name, passed, duration)?;
+        }
+        Ok(())
+    }
+
+    fn variables(&self, suite: &Suite) -> Result<Variables> {
+        let mut all = Variables::new();
+        for need in suite.needs {
+            let variables = self.prepared.get(need);
+            all.extend_from_slice(
+                variables.with_context(|| format!("{need:?} is missing; see the errors above"))?,
+            );
+        }
+        Ok(all)
+    }
+
+    /// Runs one test in a process of its own, with its output in a log file.
+    fn run_test(&self, full_name: &str, variables: Variables) -> Result<()> {
+        let test = self.tests.iter().find(|test| test.full_name() == full_name).context("no such test")?;
+        let logs = results::directory().join("logs");
+        std::fs::create_dir_all(&logs)?;
+        let path = logs.join(format!("{}.log", full_name.replace("::", ".")));
+        let log = File::create(&path)?;
+
+        let mut command = Command::new("timeout");
+        command.args(["--foreground", TEST_TIMEOUT]).arg(&test.program.executable);
+        command.words("--ignored --nocapture --exact").arg(&test.name).current_dir(&test.program.package_dir);
+        // With `CI`, a test fails instead of being skipped.
+        command.envs(variables).env("PATH", path_with_tools()?).env("CI", "true");
+        let status = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).status()?;
+
+        let text = String::from_utf8_lossy(&std::fs::read(&path)?).into_owned();
+        let lines = Vec::from_iter(text.lines());
+        let tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
+        let cause = if status.code() == Some(EXIT_TIMED_OUT) { "did not end in time" } else { "failed" };
+        ensure!(status.success(), "{tail}\nThe test {cause}. Its whole output is in {}", path.display());
+        Ok(())
+    }
+}
+
+fn provide(need: Need) -> Result<Variables> {
+    Ok(match need {
+        Need::Programs => vec![("BLOCKD_BIN_DIR", binaries::optimized_with_test_tools()?.into())],
+        Need::Package => {
+            let options = package::Options { bin_dir: Some(binaries::optimized()?), ..Default::default() };
+            vec![("BLOCKD_PACKAGE", package::build(&options)?.into())]
+        }
+        Need::PreviousRelease => {
+            let release = previous::build()?;
+            vec![
+                ("BLOCKD_PREVIOUS_BIN_DIR", release.bin_dir.into()),
+                ("BLOCKD_PREVIOUS_PACKAGE", release.package.into()),
+            ]
+        }
+        Need::Tool(program) => install_tool(program).map(|()| Vec::new())?,
+    })
+}
+
+/// Returns the directory that has a conda environment for each installed tool.
+fn tools_dir() -> PathBuf {
+    binaries::target_dir().join("tools")
+}
+
+fn install_tool(program: &str) -> Result<()> {
+    let is_installed = |program: &str| prerequisites::missing_packages(&[program]).is_none();
+    let prefix = tools_dir().join(program);
+    if is_installed(program) || prefix.join("bin").join(program).exists() {
+        return Ok(());
+    }
+    let installer = ["micromamba", "mamba", "conda"].into_iter().find(|program| is_installed(program));
+    let advice =
+        format!("`{program}` is missing; put it on the PATH, or install micromamba, which can download it");
+    eprintln!("Installing {program} from conda-forge in {}", prefix.display());
+    let mut create = Command::new(installer.context(advice)?);
+    create
+        .words(&format!("create --yes --channel conda-forge {program} --prefix"))
+        .arg(&prefix)
+        .run()
+        .map(drop)
+}
+
+/// Returns the `PATH`, followed by the directories of the tools that were installed from conda-forge.
+pub fn path_with_tools() -> Result<OsString> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let tools = std::fs::read_dir(tools_dir()).into_iter().flatten().flatten();
+    Ok(std::env::join_paths(std::env::split_paths(&path).chain(tools.map(|tool| tool.path().join("bin"))))?)
+}

@@ -1,0 +1,256 @@
+//! The suites of `cargo xtask verify --all`.
+//!
+//! An ignored test belongs to the suite that has the longest prefix of its full name. For example,
+//! `e2e::faults::random_faults::a_test` belongs to `jepsen-like` and not to `faults`.
+
+use super::default;
+use super::harness::IgnoredTest;
+use crate::fuzz;
+use anyhow::{Result, ensure};
+use e2e::{Run, binaries};
+use std::process::Command;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// The distance between the first simulator seeds of two consecutive days.
+const SEEDS_PER_DAY: u64 = 1_000_000;
+/// The simulator's runs: the number of seeds, and the option that forces one kind of scenario.
+const SIMULATOR_RUNS: [(u32, &str); 6] = [
+    (1000, ""),
+    (200, "--snapshots"),
+    (200, "--pools"),
+    (200, "--shards"),
+    (200, "--restores"),
+    (200, "--full"),
+];
+
+/// A named group of checks that runs as a unit.
+pub struct Suite {
+    pub name: &'static str,
+    pub description: &'static str,
+    pub needs_root: bool,
+    /// What must exist before the suite starts. Tests install the Debian packages that they need themselves.
+    pub needs: &'static [Need],
+    pub work: Work,
+}
+
+/// The content of a suite.
+pub enum Work {
+    /// The ignored tests whose full names start with one of these prefixes.
+    Tests(&'static [&'static str]),
+    /// A check that is not a Rust test.
+    Check(fn() -> Result<()>),
+}
+
+/// Something that the runner builds or installs once, for all suites that need it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Need {
+    /// The optimized programs, in the directory `BLOCKD_BIN_DIR`.
+    Programs,
+    /// The Debian package of those programs, in the file `BLOCKD_PACKAGE`.
+    Package,
+    /// The previous release, in `BLOCKD_PREVIOUS_BIN_DIR` and `BLOCKD_PREVIOUS_PACKAGE`.
+    PreviousRelease,
+    /// A program that Debian does not package, on the `PATH`. It is installed from conda-forge if it is missing.
+    Tool(&'static str),
+}
+
+/// All suites, in the order in which they run.
+pub const SUITES: &[Suite] = &[
+    Suite {
+        name: "default",
+        description: "Everything that `cargo xtask verify` runs, with no test skipped",
+        needs_root: true,
+        needs: &[],
+        work: Work::Check(|| default::run(default::Skips::Fail)),
+    },
+    Suite {
+        name: "dependencies",
+        description: "The licenses, bans and sources of deny.toml",
+        needs_root: false,
+        needs: &[Need::Tool("cargo-deny")],
+        work: Work::Check(check_dependencies),
+    },
+    Suite {
+        name: "simulator",
+        description: "2,000 simulator seeds that differ every day",
+        needs_root: false,
+        needs: &[],
+        work: Work::Check(simulate),
+    },
+    Suite {
+        name: "models",
+        description: "Long searches in the models of a session and of a backup repository",
+        needs_root: false,
+        needs: &[],
+        work: Work::Tests(&["volume::", "repository::tests::races::"]),
+    },
+    Suite {
+        name: "fuzz",
+        description: "Each fuzz target for a minute",
+        needs_root: false,
+        needs: &[],
+        work: Work::Check(|| fuzz::run(&fuzz::Options::default())),
+    },
+    Suite {
+        name: "volumes",
+        description: "NBD clients, snapshots, clones, streams, pools, mappings, and the read cache with Redis",
+        needs_root: true,
+        needs: &[Need::Programs],
+        work: Work::Tests(&["e2e::clients::", "e2e::volumes::", "e2e::operations::"]),
+    },
+    Suite {
+        name: "faults",
+        description: "Node failures, power losses, corruption, full drives, metadata loss and a saturated network",
+        needs_root: true,
+        needs: &[Need::Programs],
+        work: Work::Tests(&["e2e::faults::"]),
+    },
+    Suite {
+        name: "jepsen-like",
+        description: "Random faults on five nodes in network namespaces",
+        needs_root: true,
+        needs: &[Need::Programs],
+        work: Work::Tests(&["e2e::faults::random_faults::"]),
+    },
+    Suite {
+        name: "backups",
+        description: "Backups on a real S3 server, standby clusters and cold volumes",
+        needs_root: false,
+        needs: &[Need::Programs, Need::Tool("garage")],
+        work: Work::Tests(&["e2e::backups::", "repository::tests::garage::"]),
+    },
+    Suite {
+        name: "vault",
+        description: "Encrypted volumes with a real Vault server",
+        needs_root: false,
+        needs: &[Need::Programs, Need::Tool("vault")],
+        work: Work::Tests(&["e2e::encryption::"]),
+    },
+    Suite {
+        name: "monitoring",
+        description: "Metrics and alerts with Prometheus, the dashboard with Chromium, and doctor with real faults",
+        needs_root: true,
+        needs: &[Need::Programs],
+        work: Work::Tests(&["e2e::monitoring::"]),
+    },
+    Suite {
+        name: "csi",
+        description: "The CSI driver with each file system, with PostgreSQL and with 200 volumes",
+        needs_root: true,
+        needs: &[Need::Programs],
+        work: Work::Tests(&["csi::"]),
+    },
+    Suite {
+        name: "upgrade",
+        description: "Upgrades from the previous release under load, by hand and with Ansible",
+        needs_root: true,
+        needs: &[Need::Programs, Need::Package, Need::PreviousRelease],
+        work: Work::Tests(&["e2e::upgrade::", "hosts::ansible::upgrade::"]),
+    },
+    Suite {
+        name: "hosts",
+        description: "The package and the Ansible collection on booted Debian hosts",
+        needs_root: true,
+        needs: &[Need::Programs, Need::Package],
+        work: Work::Tests(&["hosts::"]),
+    },
+    Suite {
+        name: "guests",
+        description: "Volumes as the disks of Linux guests under QEMU, and as kernel devices inside them",
+        needs_root: true,
+        needs: &[Need::Programs, Need::Package],
+        work: Work::Tests(&["guests::"]),
+    },
+    Suite {
+        name: "clean-room",
+        description: "The README's commands on a minimal Debian 12, in a fresh clone of the last commit",
+        needs_root: true,
+        needs: &[],
+        work: Work::Tests(&["e2e::clean_room::"]),
+    },
+];
+
+/// Returns each prefix of test names, with the name of its suite.
+fn prefixes() -> impl Iterator<Item = (&'static str, &'static str)> {
+    SUITES.iter().flat_map(|suite| {
+        let prefixes = if let Work::Tests(prefixes) = suite.work { prefixes } else { &[] };
+        prefixes.iter().map(|prefix| (*prefix, suite.name))
+    })
+}
+
+fn longest_prefix(test: &str) -> Option<(&'static str, &'static str)> {
+    prefixes().filter(|(prefix, _)| test.starts_with(prefix)).max_by_key(|(prefix, _)| prefix.len())
+}
+
+/// Returns the name of the suite that runs the ignored test with this full name.
+pub fn suite_of(test: &str) -> Option<&'static str> {
+    longest_prefix(test).map(|(_, suite)| suite)
+}
+
+/// Fails if an ignored test belongs to no suite, or if a suite names tests that do not exist.
+pub fn check_membership(tests: &[IgnoredTest]) -> Result<()> {
+    check_names(&Vec::from_iter(tests.iter().map(IgnoredTest::full_name)))
+}
+
+fn check_names(tests: &[String]) -> Result<()> {
+    let orphans = Vec::from_iter(tests.iter().filter(|test| suite_of(test).is_none()));
+    ensure!(
+        orphans.is_empty(),
+        "no suite runs these ignored tests; remove `#[ignore]`, or add them to a suite in {}: {orphans:#?}",
+        file!()
+    );
+    for (prefix, suite) in prefixes() {
+        ensure!(
+            tests.iter().any(|test| longest_prefix(test) == Some((prefix, suite))),
+            "the suite {suite} has no ignored test that starts with `{prefix}`; correct the prefix in {}",
+            file!()
+        );
+    }
+    Ok(())
+}
+
+/// Leaves out the advisories, because their database is not in a package registry. The GitHub workflow checks them.
+fn check_dependencies() -> Result<()> {
+    let mut deny = Command::new("cargo-deny");
+    deny.env("PATH", super::runner::path_with_tools()?).words("check bans licenses sources").run_attached()
+}
+
+fn simulate() -> Result<()> {
+    let day = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() / 86_400;
+    for (seeds, scenario) in SIMULATOR_RUNS {
+        let args = format!("--seeds {seeds} --from {} {scenario}", day * SEEDS_PER_DAY);
+        println!("cargo xtask sim {args}");
+        binaries::simulator(false)?.words(&args).run_attached()?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn one_test_per_prefix() -> Vec<String> {
+        prefixes().map(|(prefix, _)| format!("{prefix}a_test")).collect()
+    }
+
+    #[test]
+    fn the_longest_prefix_decides() {
+        assert_eq!(suite_of("e2e::faults::fencing::a_test"), Some("faults"));
+        assert_eq!(suite_of("e2e::faults::random_faults::a_test"), Some("jepsen-like"));
+    }
+
+    #[test]
+    fn an_ignored_test_without_a_suite_is_an_error() {
+        let mut tests = one_test_per_prefix();
+        check_names(&tests).unwrap();
+        tests.push("store::a_test".into());
+        assert!(check_names(&tests).unwrap_err().to_string().contains("store::a_test"));
+    }
+
+    #[test]
+    fn a_prefix_without_a_test_is_an_error() {
+        let mut tests = one_test_per_prefix();
+        tests.retain(|test| test != "e2e::faults::a_test");
+        assert!(check_names(&tests).unwrap_err().to_string().contains("the suite faults"));
+    }
+}
