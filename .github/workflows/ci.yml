@@ -9,13 +9,15 @@ on:
 permissions:
   contents: read
 
-env:
-  CARGO_INCREMENTAL: "0"
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
+# The jobs do not depend on each other, so they run in parallel.
 jobs:
   verify:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 45
     # The tests need io_uring, FUSE and network namespaces.
     container:
       image: rust:1.95-bookworm
@@ -23,38 +25,35 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup component add clippy rustfmt
+      - uses: Swatinem/rust-cache@v2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: .ci/run
 
   package:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 45
     # A package that is built on Debian 12 installs on Debian 12 and 13.
     container: rust:1.95-bookworm
     steps:
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: cargo xtask package --output packages/current
-      - run: cargo xtask package --next-version --output packages/next
+      # A release is built from nothing but its source.
+      - if: github.ref_type != 'tag'
+        uses: Swatinem/rust-cache@v2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+      - run: cargo xtask package --output packages
       - uses: actions/upload-artifact@v4
         with:
           name: blockd-deb
-          path: packages/current
-      - uses: actions/upload-artifact@v4
-        with:
-          name: test-only-next-version
-          path: packages/next
-          retention-days: 1
+          path: packages
 
-  hosts:
-    needs: package
+  dependencies:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 10
     steps:
       - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
+      - uses: EmbarkStudios/cargo-deny-action@v2
         with:
-          path: packages
-      - run: sudo apt-get update && sudo apt-get install -y debian-archive-keyring
-      - run: >-
-          sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" cargo xtask hosts
-          --package packages/blockd-deb/blockd_*.deb --next-package packages/test-only-next-version/blockd_*.deb
+          command: check bans licenses sources

@@ -1,0 +1,64 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 1 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  all:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    # The suites need root on Debian 12, with io_uring, FUSE, loop devices and network namespaces. Booted hosts
+    # need a cgroup hierarchy that they may write to, and overlay mounts need a file system that is not one itself.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --cgroupns=host
+      volumes:
+        - /dev:/dev
+        - /mnt/tmp:/tmp
+        - /mnt/var-tmp:/var/tmp
+        - /mnt/cache:/var/cache/blockd-hosts
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The previous release is built from the history.
+          fetch-depth: 0
+      - name: Prepare the container
+        run: |
+          chmod 1777 /tmp /var/tmp
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          rustup component add clippy rustfmt
+          # The guests need QEMU 10.
+          echo 'deb http://deb.debian.org/debian bookworm-backports main' >/etc/apt/sources.list.d/backports.list
+          apt-get update -q
+      - uses: mamba-org/setup-micromamba@v2
+      - uses: Swatinem/rust-cache@v2
+        with:
+          cache-on-failure: true
+      # This step comes after the cache above, so that it saves its files before that action cleans `target`.
+      - uses: actions/cache@v4
+        with:
+          path: target/releases
+          key: previous-release-${{ hashFiles('crates/xtask/src/previous.rs') }}
+      - run: cargo xtask verify --all --restart
+      - if: always()
+        run: cargo xtask verify --list | sed 's/^/    /' >>"$GITHUB_STEP_SUMMARY"
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs
+          path: target/verify
+
+  # An advisory can appear without any change to the source, so it must not fail a pull request.
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v4
+      - uses: EmbarkStudios/cargo-deny-action@v2
+        with:
+          command: check advisories
