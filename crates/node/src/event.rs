@@ -453,12 +453,6 @@ pub enum Notice {
         /// The peer.
         node: NodeId,
     },
-    /// A peer has sent the frame that only the test version knows.
-    #[cfg(feature = "next-version")]
-    NextVersion {
-        /// The peer.
-        node: Option<NodeId>,
-    },
     /// An established outgoing link has closed.
     LinkDown {
         /// The peer.

@@ -22,8 +22,6 @@ impl FeatureLevel {
     pub const SHARDS: FeatureLevel = FeatureLevel(3);
     /// The newest level that this release defines.
     pub const NEWEST: FeatureLevel = FeatureLevel::SHARDS;
-    /// The level of the cargo feature `next-version`, which exists only to test upgrades.
-    pub const NEXT_VERSION: FeatureLevel = FeatureLevel(FeatureLevel::NEWEST.0 + 1);
 }
 
 impl fmt::Display for FeatureLevel {
@@ -55,17 +53,10 @@ impl fmt::Display for Levels {
 }
 
 /// The levels at which this build can run.
-pub const SUPPORTED: Levels = Levels {
-    min: FeatureLevel::FIRST,
-    max: if cfg!(feature = "next-version") { FeatureLevel::NEXT_VERSION } else { FeatureLevel::NEWEST },
-};
+pub const SUPPORTED: Levels = Levels { min: FeatureLevel::FIRST, max: FeatureLevel::NEWEST };
 
 /// The version of this build.
-pub const VERSION: &str = if cfg!(feature = "next-version") {
-    concat!(env!("CARGO_PKG_VERSION"), "+next")
-} else {
-    env!("CARGO_PKG_VERSION")
-};
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// A daemon's report about its program.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

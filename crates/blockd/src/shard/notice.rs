@@ -14,11 +14,6 @@ pub fn log(notice: &Notice) {
         Notice::Store { drive, notice } => log_store(*drive, notice),
         Notice::Volume { branch, name, notice } => log_volume(name, *branch, notice),
         Notice::LinkUp { node } => info!(peer = %node, "link up"),
-        #[cfg(feature = "next-version")]
-        Notice::NextVersion { node } => {
-            let level = proto::compat::FeatureLevel::NEXT_VERSION;
-            info!(peer = node.map(display), "received the test frame of feature level {level}");
-        }
         Notice::LinkDown { node } => warn!(peer = %node, "link down"),
         Notice::HandshakeRefused { node, refusal } => {
             warn!(peer = node.map(display), reason = %refusal, "handshake refused");

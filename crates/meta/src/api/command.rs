@@ -452,19 +452,12 @@ pub enum Op {
 
     /// Changes the records and holds of clients.
     Records(crate::records::Commit),
-
-    // New operations go above this one, which must stay last.
-    /// The operation that only the test version knows.
-    #[cfg(any(test, feature = "next-version"))]
-    NextVersion,
 }
 
 impl Op {
     /// Returns the feature level that introduced this operation. The leader does not propose it at a lower level.
     pub fn level(&self) -> FeatureLevel {
         match self {
-            #[cfg(any(test, feature = "next-version"))]
-            Op::NextVersion => FeatureLevel::NEXT_VERSION,
             Op::SettingSet { setting: Setting::RebuildPace(_) } => FeatureLevel::SHARDS,
             Op::Provision { .. } | Op::Pools(_) => FeatureLevel::PROVISIONING,
             Op::Catalog(_) | Op::Keys(_) | Op::Records(_) => FeatureLevel::PROVISIONING,

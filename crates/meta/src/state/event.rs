@@ -119,9 +119,6 @@ pub enum EventKind {
     Pools(crate::pools::PoolEvent),
     Keys(crate::keys::KeyEvent),
     Record(crate::records::RecordEvent),
-    // New events go above this one, which must stay last.
-    #[cfg(any(test, feature = "next-version"))]
-    NextVersion,
 }
 
 impl EventKind {
@@ -139,8 +136,6 @@ impl EventKind {
             EventKind::SettingChanged { .. } => "SettingChanged",
             EventKind::ClockJumped { .. } => "ClockJumped",
             EventKind::LevelRaised { .. } => "LevelRaised",
-            #[cfg(any(test, feature = "next-version"))]
-            EventKind::NextVersion => "NextVersion",
             EventKind::NodeAdded { .. } => "NodeAdded",
             EventKind::NodeRemoved { .. } => "NodeRemoved",
             EventKind::NodeReadmitted { .. } => "NodeReadmitted",
@@ -259,10 +254,6 @@ impl fmt::Display for EventKind {
                 format_ms(JUMP_HOLD_MS)
             ),
             EventKind::LevelRaised { from, to } => write!(f, "Raised the feature level from {from} to {to}"),
-            #[cfg(any(test, feature = "next-version"))]
-            EventKind::NextVersion => {
-                write!(f, "Applied the test command of feature level {}", FeatureLevel::NEXT_VERSION)
-            }
             EventKind::NodeAdded { name } => write!(f, "Added node {name}"),
             EventKind::NodeRemoved { name } => write!(f, "Removed node {name}"),
             EventKind::NodeReadmitted { name } => {

@@ -50,9 +50,6 @@ pub struct Header {
     pub last_job: u64,
     /// The last policy ID allocated.
     pub last_policy: u64,
-    /// When the test version's command was applied. New fields go above this one, which must stay last.
-    #[cfg(any(test, feature = "next-version"))]
-    pub next_version_ms: Option<u64>,
 }
 
 /// The identity of the cluster, fixed by `cluster init`.

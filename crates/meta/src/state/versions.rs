@@ -53,11 +53,4 @@ impl MetaState {
         self.record_change(Change::Settings);
         true
     }
-
-    #[cfg(any(test, feature = "next-version"))]
-    pub(super) fn apply_next_version(&mut self, at: u64) -> bool {
-        self.header.next_version_ms = Some(at);
-        self.log_event(at, EventKind::NextVersion);
-        true
-    }
 }

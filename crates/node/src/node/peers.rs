@@ -29,8 +29,6 @@ impl Node {
                 Incoming::Reply { peer, frame } => self.on_reply(now, peer, frame),
                 Incoming::Receipt { peer, delay } => self.on_receipt(now, link, peer, delay),
                 Incoming::Handled | Incoming::Connecting => {}
-                #[cfg(feature = "next-version")]
-                Incoming::NextVersion { node } => self.outbox.notice(Notice::NextVersion { node }),
                 Incoming::Hello => self.answer_handshakes(now),
                 Incoming::Connected(node) => self.on_connected(now, node),
                 Incoming::Refused { node, refusal, notify_peer: true, .. } => {

@@ -69,8 +69,6 @@ pub(super) struct Link {
     acks: Vec<Ack>,
     /// The drive that sent the batched `acks`.
     acks_drive: DriveId,
-    #[cfg(feature = "next-version")]
-    sent_next_version: bool,
 }
 
 impl Link {
@@ -91,8 +89,6 @@ impl Link {
             out: Frames::default(),
             acks: Vec::new(),
             acks_drive: DriveId(0),
-            #[cfg(feature = "next-version")]
-            sent_next_version: false,
         }
     }
     pub fn is_up(&self) -> bool {
@@ -136,17 +132,6 @@ impl Link {
     /// Returns the output buffer, for encoding handshake frames and receipts.
     pub fn output_buffer(&mut self) -> &mut Vec<u8> {
         self.out.tail()
-    }
-
-    /// Sends the test version's frame, once per established outgoing link.
-    #[cfg(feature = "next-version")]
-    pub fn send_next_version(&mut self) {
-        if self.is_up()
-            && !matches!(self.role, Role::Acceptor { .. })
-            && !std::mem::replace(&mut self.sent_next_version, true)
-        {
-            frame::encode_next_version(self.out.tail());
-        }
     }
 
     /// Returns whether the link takes a share of the node's window.

@@ -97,8 +97,6 @@ pub(crate) enum Incoming {
     Receipt { peer: NodeId, delay: Option<Span> },
     /// The link has dealt with the message, or holds it until `release_read` returns it.
     Handled,
-    #[cfg(feature = "next-version")]
-    NextVersion { node: Option<NodeId> },
     /// A valid `Hello` on an incoming link, which is now a pending handshake.
     Hello,
     /// An outgoing link has come up, but its bundle has not. Further links may be due for dialling.
@@ -217,8 +215,6 @@ impl Links {
                 self.update(id, |link, _| frame::encode_receipt(link.output_buffer()));
                 Incoming::Handled
             }
-            #[cfg(feature = "next-version")]
-            (Message::NextVersion, _) if was_up => Incoming::NextVersion { node },
             (Message::Receipt, role) if was_up => {
                 let delay = self.update(id, |link, share| link.on_receipt(now, share)).flatten();
                 match role {
@@ -413,10 +409,6 @@ impl Links {
         let needs_ping = |link: &Link, after: Span| link.ping_at(after) <= now && link.peer() != Some(me);
         let ping_due = self.links.values().any(|link| needs_ping(link, PING_INTERVAL));
         for &id in &ids {
-            #[cfg(feature = "next-version")]
-            if self.level >= frame::Kind::NextVersion.level() {
-                self.update(id, |link, _| link.send_next_version());
-            }
             self.update(id, |link, share| {
                 link.notify_waiting_reads(now, share);
                 if ping_due && needs_ping(link, PING_COALESCE_AFTER) {

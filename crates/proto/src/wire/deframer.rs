@@ -38,9 +38,6 @@ pub enum Message {
     Mark,
     /// The peer has received everything up to the oldest mark that had no receipt.
     Receipt,
-    /// The frame that only the test version knows.
-    #[cfg(feature = "next-version")]
-    NextVersion,
     /// A request from a node that runs sessions.
     Request(RequestFrame),
     /// A reply from a node that stores replicas.
@@ -196,8 +193,6 @@ fn decode(cluster: ClusterId, header: &Header, body: &[u8], payload: Payload) ->
         }
         Kind::Mark => Message::Mark,
         Kind::Receipt => Message::Receipt,
-        #[cfg(feature = "next-version")]
-        Kind::NextVersion => Message::NextVersion,
         k if k.is_reply() => Message::Reply(ReplyFrame {
             token: header.token,
             branch: header.scope.branch,

@@ -91,7 +91,6 @@ kinds! {
     Hello = 1; Refuse = 2;
     // Flow control, in both directions.
     Mark = 3; Receipt = 4;
-    #[cfg(feature = "next-version")] NextVersion = 15;
     // Requests, mostly from a session (the only writer of a volume) to a replica. See `Request`.
     Write = 16; Flush = 17; Watermarks = 18; Configure = 19; Fence = 20; Create = 21;
     ResyncBegin = 22; ResyncFetch = 23; ResyncEnd = 24; ClearDoubt = 25; Read = 26; Manifest = 27;
@@ -108,10 +107,6 @@ kinds! {
 impl Kind {
     /// Returns the feature level that introduced the kind.
     pub const fn level(self) -> FeatureLevel {
-        #[cfg(feature = "next-version")]
-        if matches!(self, Kind::NextVersion) {
-            return FeatureLevel::NEXT_VERSION;
-        }
         FeatureLevel::FIRST
     }
     /// Returns whether the frame belongs to the handshake, which all protocol versions understand.
@@ -493,12 +488,6 @@ pub fn encode_mark(out: &mut Vec<u8>) {
 /// Appends the response to a mark.
 pub fn encode_receipt(out: &mut Vec<u8>) {
     FrameBuilder::new(out, 0, Scope::default()).end(Kind::Receipt);
-}
-
-/// Appends the frame that only the test version knows.
-#[cfg(feature = "next-version")]
-pub fn encode_next_version(out: &mut Vec<u8>) {
-    FrameBuilder::new(out, 0, Scope::default()).end(Kind::NextVersion);
 }
 
 /// Appends a request frame to `out`.

@@ -50,10 +50,6 @@ impl Service {
         if may_rise && state.header().cluster.is_some() {
             self.propose_internal(ProposalKey::Level, Op::LevelRaise { to: supported });
         }
-        #[cfg(any(test, feature = "next-version"))]
-        if state.header().next_version_ms.is_none() {
-            self.propose_internal(ProposalKey::Level, Op::NextVersion);
-        }
         let mixed = &mut self.planner.versions;
         mixed.versions = builds().map(|build| build.version.clone()).collect();
         mixed.since = (mixed.versions.len() > 1).then(|| mixed.since.unwrap_or(self.now));
@@ -80,24 +76,26 @@ impl Service {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{AdminRefusal, ServiceEffect, ServiceEvent, Token};
+    use crate::{AdminRefusal, ServiceEffect, ServiceEvent, Setting, Token};
     use proto::compat::FeatureLevel;
 
-    /// Returns the effect of proposing the test version's command for an administrator at `level`.
+    /// Returns the effect of proposing a command of the level `SHARDS` for an administrator at `level`.
     fn propose_at(level: FeatureLevel) -> Option<ServiceEffect> {
-        let (mut state, mut service) = (MetaState::new(), Service::new());
+        let op = Op::SettingSet { setting: Setting::RebuildPace(Default::default()) };
+        let mut state = MetaState::new();
+        let mut service = Service::new();
         state.header.level = Some(level);
         service.handle(Time::ZERO, 0, &state, ServiceEvent::Wake);
-        service.propose_for_admin(Token(1), None, Op::NextVersion);
+        service.propose_for_admin(Token(1), None, op.clone());
         let effect = service.poll();
         let proposed = matches!(effect, Some(ServiceEffect::Propose { .. }));
-        assert_eq!(service.propose_internal(ProposalKey::Level, Op::NextVersion), proposed);
+        assert_eq!(service.propose_internal(ProposalKey::Level, op), proposed);
         effect
     }
 
     #[test]
     fn a_command_is_proposed_only_from_its_level_on() {
-        let (level, needed) = (FeatureLevel::NEWEST, FeatureLevel::NEXT_VERSION);
+        let (level, needed) = (FeatureLevel::PROVISIONING, FeatureLevel::SHARDS);
         let response = Some(Err(AdminRefusal::LevelTooLow { needed, level }));
         assert_eq!(propose_at(level), Some(ServiceEffect::RespondToAdmin { token: Token(1), response }));
         assert!(matches!(propose_at(needed), Some(ServiceEffect::Propose { .. })));

@@ -60,8 +60,6 @@ impl MetaState {
             Op::Tick => Response::Internal(true),
             Op::NodeBuild { node, build } => Response::Admin(self.apply_node_build(*node, build)),
             Op::LevelRaise { to } => Response::Internal(self.apply_level_raise(at, *to)),
-            #[cfg(any(test, feature = "next-version"))]
-            Op::NextVersion => Response::Internal(self.apply_next_version(at)),
             Op::NodeAdd { .. }
             | Op::NodeRegister { .. }
             | Op::NodeDrain { .. }

@@ -371,8 +371,6 @@ fn encode(out: &mut Vec<u8>, m: &Message) {
         Message::Refuse(r) => encode_refuse(out, *r),
         Message::Mark => crate::frame::encode_mark(out),
         Message::Receipt => crate::frame::encode_receipt(out),
-        #[cfg(feature = "next-version")]
-        Message::NextVersion => crate::frame::encode_next_version(out),
         Message::Request(f) => encode_request(out, f),
         Message::Reply(f) => encode_reply(out, f),
     }
@@ -673,8 +671,6 @@ fn one_of_each_kind() -> std::collections::BTreeMap<u16, Message> {
     let mut all: Vec<Message> =
         (0..5000).map(|_| message().new_tree(&mut runner).unwrap().current()).collect();
     all.push(hello);
-    #[cfg(feature = "next-version")]
-    all.push(Message::NextVersion);
     all.sort_by_cached_key(|message| {
         let len = frame_of(message).len();
         if len < 2 * BLOCK { (1, len) } else { (0, usize::MAX - len) }
