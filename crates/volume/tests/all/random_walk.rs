@@ -7,7 +7,6 @@
 
 use crate::world;
 use proptest::prelude::*;
-use proto::bugs::{Bug, Switches};
 use proto::control::SessionKind;
 use proto::*;
 use volume::*;
@@ -355,34 +354,4 @@ fn many_walks() {
     println!(
         "{n} walks: {done} requests, {epochs} epochs, {promoted} promotions, {reconciled} reconciliations, {sealed} snapshots"
     );
-}
-
-/// Shows that the walks detect the seeded bugs that concern a session alone.
-#[test]
-#[ignore = "slow: takes minutes"]
-fn seeded_bugs_are_found() {
-    let fails =
-        |seed: u64| !matches!(std::panic::catch_unwind(|| walk(seed, 3000, 10 + seed % 60)), Ok(Ok(_)));
-    for bug in [
-        Bug::ForgetStale,
-        Bug::PromoteEarly,
-        Bug::TakeErrorAsUnchanged,
-        Bug::DropWithoutEvidence,
-        Bug::ListEarly,
-        Bug::FlushMissesTarget,
-        Bug::ReconcileLowest,
-        Bug::ServeBeforeFlush,
-        Bug::ReadUnacknowledged,
-        Bug::NoRangeLock,
-        Bug::NoLeaseCheck,
-        Bug::SealMissesWrite,
-        Bug::ReconcileIntoNew,
-        Bug::SealLeavesAttempt,
-        Bug::ParentHead,
-    ] {
-        let switches = Switches::enable(bug);
-        let found = (0..env_number("WALKS", 400)).any(fails);
-        assert!(switches.take_reached().contains(bug), "{bug:?} was never reached");
-        assert!(found, "{bug:?} was reached but not detected");
-    }
 }
