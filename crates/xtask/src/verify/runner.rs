@@ -185,6 +185,8 @@ impl Runner<'_> {
         command.words("--ignored --nocapture --exact").arg(&test.name).current_dir(&test.program.package_dir);
         // With `CI`, a test fails instead of being skipped.
         command.envs(variables).env("PATH", path_with_tools()?).env("CI", "true");
+        // The backtrace of an error would push its message out of the lines that are printed.
+        command.env("RUST_LIB_BACKTRACE", "0");
         let status = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).status()?;
 
         let text = String::from_utf8_lossy(&std::fs::read(&path)?).into_owned();
