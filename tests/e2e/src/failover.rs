@@ -79,7 +79,7 @@ impl Scenarios {
     /// completed a write on another node.
     pub fn take_over_for_writing(&self, signal: &str, also: &str) -> Result<Duration> {
         let cluster = &self.cluster;
-        let mut guest = cluster.start_load("n1", VOLUME, LOG, "--secs 120 --span 32MiB")?;
+        let mut guest = cluster.start_load("n1", VOLUME, LOG, "--span 32MiB")?;
         guest.wait_for_writes(self.writes)?;
         let start = Instant::now();
         cluster.signal(&format!("n1 {also}"), signal)?;
@@ -87,7 +87,7 @@ impl Scenarios {
         let takeover = start.elapsed();
         // The guest of a stopped node stays blocked until that node resumes.
         cluster.start("all")?;
-        guest.expect_disconnect()?;
+        guest.expect_fencing()?;
         self.recover_and_check("n2")?;
         Ok(takeover)
     }

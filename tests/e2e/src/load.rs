@@ -177,6 +177,13 @@ impl Load {
         Ok(report)
     }
 
+    /// Waits until a load whose volume was taken over has exited or has seen 100 requests fail, and kills it.
+    pub fn expect_fencing(mut self) -> Result<()> {
+        wait_until("the requests of a fenced load to fail", PROGRESS_TIMEOUT_SECS, || {
+            Ok(self.progress()?.errors >= 100 || !self.process.is_running()?)
+        })
+    }
+
     /// Waits for the end of a load whose server has been killed.
     ///
     /// # Errors
