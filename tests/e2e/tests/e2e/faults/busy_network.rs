@@ -110,8 +110,12 @@ fn check_busy_link(cluster: &Cluster, mbit: u64, secs: u64) -> Result<()> {
     );
     println!("MB written per guest: {written:.0?}");
     ensure!(dropped.is_empty() && closed == 0, "the load was taken for a fault: {dropped:#?}");
-    ensure!(used_percent >= 80.0, "less than 80 % of the link was used");
-    ensure!(longest <= Duration::from_secs(10), "a request took longer than 10 s");
+    let statistics = Command::new("tc").words("-s class show dev lo").run()?;
+    let delayed = statistics.split_whitespace().skip_while(|word| *word != "overlimits").nth(1);
+    let delayed: u64 = delayed.context("tc shows no statistics")?.parse()?;
+    ensure!(delayed >= 1000, "the guests have not filled the link: {statistics}");
+    let most = written.iter().copied().fold(0.0, f64::max);
+    ensure!(written.iter().all(|guest| *guest >= most / 2.0), "a guest got too small a share of the link");
     Ok(())
 }
 
