@@ -108,7 +108,15 @@ fn volumes_are_salvaged_from_damaged_drives() -> Result<()> {
     DriveFile::open(&cluster, intact)?.erase_table()?;
     let result = salvage(&cluster, "v", &[intact])?;
     assert!(!result.complete && !result.ranges("stale")?.is_empty(), "{}", result.report);
-    assert!(result.blocks.len() < late.len());
+    // How many blocks the journal still yields depends on how far its writeback had come.
+    let doubtful = [result.ranges("stale")?, result.ranges("lost")?].concat();
+    for (offset, _) in late.iter().filter(|(offset, block)| result.blocks.get(offset) != Some(block)) {
+        assert!(
+            doubtful.iter().any(|range| range.contains(offset)),
+            "{offset} is not listed: {}",
+            result.report
+        );
+    }
     cluster.destroy()
 }
 
