@@ -107,8 +107,11 @@ fn start_cluster(settings: &[&str]) -> Result<Cluster> {
 }
 
 /// Starts a guest that writes at random, from `offset` to the end of the volume, until it is stopped.
+///
+/// Its rate is limited, because it would otherwise take most of a small machine's CPU time from the test itself.
 fn start_writer(cluster: &Cluster, offset: u64) -> Result<Fio> {
-    let options = "--rw=randwrite --bs=4k --iodepth=16 --time_based --runtime=3600 --randrepeat=0";
+    let options =
+        "--rw=randwrite --bs=4k --iodepth=16 --rate_iops=1000 --time_based --runtime=3600 --randrepeat=0";
     cluster.fio("n1", "v", &format!("{options} --offset={offset} --size={}", VOLUME_SIZE - offset))
 }
 
