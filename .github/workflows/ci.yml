@@ -30,6 +30,18 @@ jobs:
           save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: .ci/run
 
+  rustdoc:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v4
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: Swatinem/rust-cache@v2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+      - run: cargo xtask verify --suite rustdoc
+
   package:
     runs-on: ubuntu-24.04
     timeout-minutes: 45

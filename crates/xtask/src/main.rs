@@ -25,10 +25,10 @@ const LTO_MIN_SEEDS: u64 = 3_000;
 enum Task {
     /// Run the checks that CI runs, or with --all every suite
     ///
-    /// Without options, it checks formatting, clippy and rustdoc, runs all tests that are not ignored and 150
-    /// simulator seeds, and requires the simulator to find every seeded bug. As root on Debian, it first installs
-    /// missing NBD clients and network tools with apt-get. Otherwise it skips the tests that need them and lists
-    /// these at the end. With CI=true, a skipped test is a failure.
+    /// Without options, it checks formatting and clippy, runs all tests that are not ignored and 150 simulator
+    /// seeds, and requires the simulator to find every seeded bug. As root on Debian, it first installs missing NBD
+    /// clients and network tools with apt-get. Otherwise it skips the tests that need them and lists these at the
+    /// end. With CI=true, a skipped test is a failure.
     ///
     /// The suites run the ignored tests and everything that needs a server, a browser, booted hosts or a virtual
     /// machine. They install what they need with apt-get and from conda-forge, and keep their results and logs in

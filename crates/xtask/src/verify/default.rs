@@ -111,7 +111,7 @@ fn run_background_steps(steps: &Steps, built: mpsc::Sender<Vec<TestProgram>>) {
         suites::check_membership(&harness::ignored_tests(&programs)?)
     });
     steps.run("documentation tests", run_documentation_tests);
-    // The debug simulator is a third slower than the optimized one, but building that would take longer still.
+    // The debug simulator is slower than the optimized one, but building that would take longer still.
     let simulate = |args| {
         let mut simulator = binaries::simulator_in(&binaries::target_dir().join("debug"));
         simulator.words(args).run().map(|text| eprint!("\n{text}"))
@@ -119,7 +119,6 @@ fn run_background_steps(steps: &Steps, built: mpsc::Sender<Vec<TestProgram>>) {
     steps.run("simulator: 150 seeds", || simulate("--seeds 150"));
     steps.run("simulator: seeded bugs", || simulate("--bugs all"));
     steps.run("clippy", || cargo("clippy --quiet --all-targets -- -D warnings").run());
-    steps.run("rustdoc", || cargo("doc --quiet --no-deps").env("RUSTDOCFLAGS", "-D warnings").run());
 }
 
 fn run_tests(programs: &[TestProgram], options: &str, skips: Skips, skip_log: &Path) -> Result<()> {

@@ -64,6 +64,15 @@ pub const SUITES: &[Suite] = &[
         work: Work::Check(|| default::run(default::Skips::Fail)),
     },
     Suite {
+        name: "rustdoc",
+        description: "The documentation of all crates builds without warnings",
+        needs_root: false,
+        needs: &[],
+        work: Work::Check(|| {
+            binaries::cargo("doc --no-deps").env("RUSTDOCFLAGS", "-D warnings").run_attached()
+        }),
+    },
+    Suite {
         name: "dependencies",
         description: "The licenses, bans and sources of deny.toml",
         needs_root: false,

@@ -11,8 +11,9 @@ use std::process::{Command, Stdio};
 fn the_demo_passes_as_an_ordinary_user_and_verify_as_root() -> Result<()> {
     prerequisites::require(&["mmdebstrap"])?;
     let mut script = Command::new(binaries::workspace_root().join("tools/clean-room.sh"));
-    // With `CI`, a program that `verify` fails to install is an error instead of a skipped test.
-    script.args(["user", "cargo xtask demo", "root", "CI=true cargo xtask verify"]);
+    // `.ci/run` calls `cargo xtask verify`, and makes a program that it fails to install an error instead of a
+    // skipped test. Its settings make cargo build everything again.
+    script.args(["user", "cargo xtask demo", "root", ".ci/run"]);
     // Without a terminal the demo exits by itself.
     script.stdin(Stdio::null()).run_attached()
 }
