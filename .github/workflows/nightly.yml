@@ -32,8 +32,6 @@ jobs:
           chmod 1777 /tmp /var/tmp
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
-          # The guests need QEMU 10.
-          echo 'deb http://deb.debian.org/debian bookworm-backports main' >/etc/apt/sources.list.d/backports.list
           apt-get update -q
       - uses: mamba-org/setup-micromamba@v2
       - uses: Swatinem/rust-cache@v2

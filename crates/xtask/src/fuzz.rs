@@ -58,8 +58,19 @@ pub fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
+/// Fails if the fuzzer's lock file is out of date. The fuzzer is a workspace of its own, so cargo does not update that
+/// file together with the main one.
+pub fn check_lock_file() -> Result<()> {
+    const MANIFEST: &str = "--manifest-path tests/fuzz/run/Cargo.toml";
+    let tree = cargo(&format!("tree --locked {MANIFEST}")).run();
+    tree.map(drop).with_context(|| format!("run `cargo update --workspace {MANIFEST}`"))
+}
+
 /// Builds the instrumented fuzzer and returns its path.
 fn build() -> Result<PathBuf> {
+    // libFuzzer is written in C++.
+    e2e::prerequisites::require(&["g++"])?;
+    check_lock_file()?;
     let version = Command::new("rustc").arg("-vV").run()?;
     let host = version.lines().find_map(|l| l.strip_prefix("host: ")).context("`rustc -vV` shows no host")?;
     let dir = target_dir().join("fuzz");

@@ -121,10 +121,8 @@ fn require_qemu() -> Result<()> {
         let release = fs::read_to_string("/etc/debian_version").unwrap_or_default();
         if release.starts_with("12.") {
             // Debian 12's own QEMU must not be installed, because it would replace a newer qemu-utils.
-            let mut apt = Command::new("apt-get");
-            apt.env("DEBIAN_FRONTEND", "noninteractive").stdin(Stdio::null());
-            apt.words("install -q -y --no-install-recommends -t bookworm-backports").words(&packages);
-            apt.run().with_context(|| format!("cannot install QEMU {MIN_QEMU_VERSION}. {REMEDY}"))?;
+            let installed = install_from_backports(&packages);
+            installed.with_context(|| format!("cannot install QEMU {MIN_QEMU_VERSION}. {REMEDY}"))?;
         }
         prerequisites::require(&programs)?;
     }
@@ -133,6 +131,26 @@ fn require_qemu() -> Result<()> {
     let major = version.split('.').next().and_then(|major| major.parse().ok());
     ensure!(major >= Some(MIN_QEMU_VERSION), "QEMU {version} is older than {MIN_QEMU_VERSION}. {REMEDY}");
     Ok(())
+}
+
+/// Installs `packages` from Debian 12's backports, and adds that source first if the machine lacks it.
+fn install_from_backports(packages: &str) -> Result<()> {
+    const SOURCE_FILE: &str = "/etc/apt/sources.list.d/bookworm-backports.list";
+    let apt = |args: &str| {
+        Command::new("apt-get")
+            .env("DEBIAN_FRONTEND", "noninteractive")
+            .stdin(Stdio::null())
+            .words(args)
+            .run()
+    };
+    if hosts::mirror("Debian Backports")?.is_none() {
+        let mirror = hosts::mirror("Debian")?.context("apt knows no mirror of Debian")?;
+        eprintln!("Adding bookworm-backports to {SOURCE_FILE}");
+        fs::write(SOURCE_FILE, format!("deb {mirror} bookworm-backports main\n"))?;
+        // This fails if any other source is unreachable. The installation shows whether that matters.
+        let _ = apt("update -q");
+    }
+    apt(&format!("install -q -y --no-install-recommends -t bookworm-backports {packages}")).map(drop)
 }
 
 /// Returns QEMU's messages and the end of the guest's console.

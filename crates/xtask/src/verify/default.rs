@@ -82,6 +82,7 @@ pub fn run(skips: Skips) -> Result<()> {
     let steps = Steps::default();
     steps.run("formatting", || cargo("fmt --all --check").run_attached());
     steps.run("dependencies of pure crates", check_purity);
+    steps.run("lock file of the fuzzer", crate::fuzz::check_lock_file);
     if let Some(end_to_end) = steps.run("build of the programs", || harness::build("--test e2e --test csi")) {
         let (sender, built) = mpsc::channel();
         std::thread::scope(|scope| {
