@@ -235,7 +235,7 @@ impl Cluster {
         let nodes = options.nodes;
         let disks = disks(binaries, dir, nodes)?;
         if disks.is_empty() {
-            eprintln!("SKIPPED: power cuts are plain kills: {NEEDS}");
+            crate::skip(&format!("power cuts are plain kills: {NEEDS}"));
         }
         let handle = ClusterHandle {
             binaries: binaries.into(),

@@ -73,6 +73,16 @@ impl Options {
     }
 }
 
+/// Announces that a part of the test is left out.
+///
+/// # Panics
+///
+/// Panics if the environment variable `CI` is `true`, because continuous integration must not skip anything.
+fn skip(reason: &str) {
+    assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "cannot skip with CI=true: {reason}");
+    eprintln!("SKIPPED: {reason}");
+}
+
 fn main() -> ExitCode {
     match start(Options::parse()) {
         Ok(code) => ExitCode::from(code),

@@ -18,10 +18,7 @@ struct Fixture {
 /// Starts an in-memory server. Returns `None` if `program` is not installed.
 fn fixture(program: &str) -> Option<Fixture> {
     if Command::new(program).arg("--version").output().is_err() {
-        // Continuous integration must not skip any test.
-        let needed = std::env::var("CI").is_ok_and(|ci| ci == "true");
-        assert!(!needed, "{program} is not installed, and this run must not skip tests");
-        eprintln!("SKIPPED: {program} is not installed");
+        skip(&format!("{program} is not installed"));
         return None;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -29,6 +26,12 @@ fn fixture(program: &str) -> Option<Fixture> {
     let socket = dir.path().join("nbd.sock");
     spawn(&socket, Shared::new(MemoryBackend { name: "vol".into(), read_only: false, disk })).unwrap();
     Some(Fixture { uri: format!("nbd+unix:///vol?socket={}", socket.display()), socket, dir })
+}
+
+/// Announces that a test is skipped. Continuous integration must not skip any.
+fn skip(reason: &str) {
+    assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "cannot skip with CI=true: {reason}");
+    eprintln!("SKIPPED: {reason}");
 }
 
 fn run(program: &str, args: &[&str], dir: &Path) -> String {
@@ -145,8 +148,7 @@ fn qemu_io_reads_back_its_writes() {
 fn fio_verifies_its_writes() {
     let Some(fixture) = fixture("fio") else { return };
     if !run("fio", &["--enghelp"], fixture.dir.path()).lines().any(|l| l.trim() == "nbd") {
-        eprintln!("SKIPPED: this fio has no nbd engine");
-        return;
+        return skip("this fio has no nbd engine");
     }
     let uri = format!("--uri={}", fixture.uri);
     for pattern in [

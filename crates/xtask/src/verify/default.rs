@@ -108,7 +108,8 @@ fn run_background_steps(steps: &Steps, built: mpsc::Sender<Vec<TestProgram>>) {
     let Some(programs) = steps.run("build of the other tests", harness::build_all) else { return };
     built.send(programs.clone()).expect("the receiver outlives this thread");
     steps.run("every test is run", || {
-        harness::check_untested_targets()?;
+        harness::check_test_files(&programs)?;
+        harness::check_examples()?;
         suites::check_membership(&harness::ignored_tests(&programs)?)
     });
     steps.run("documentation tests", run_documentation_tests);

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::binaries::cargo;
 use e2e::{Json, Run};
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -78,26 +79,51 @@ pub fn ignored_tests(programs: &[TestProgram]) -> Result<Vec<IgnoredTest>> {
     Ok(tests)
 }
 
-/// Fails if a library or a program contains tests that are never compiled, because its manifest says `test = false`.
-pub fn check_untested_targets() -> Result<()> {
+/// Returns the Rust files below `directories` that have a line which matches the extended regular expression.
+fn files_matching(pattern: &str, directories: &[&Path]) -> Result<Vec<String>> {
+    let mut grep = Command::new("grep");
+    let found =
+        grep.args(["-rlE", "--include=*.rs", "--exclude-dir=target", pattern]).args(directories).outcome()?;
+    Ok(found.text().lines().map(String::from).collect())
+}
+
+/// Fails if a file contains tests but is part of none of `programs`. That happens if its `mod` line is missing, or if
+/// its manifest says `test = false`.
+pub fn check_test_files(programs: &[TestProgram]) -> Result<()> {
+    let mut compiled = BTreeSet::new();
+    for program in programs {
+        // rustc lists the sources of a program in a makefile, each of them also as a target without prerequisites.
+        let rules = std::fs::read_to_string(program.executable.with_extension("d"))?;
+        let sources = rules.lines().filter_map(|line| line.strip_suffix(':'));
+        compiled.extend(sources.filter_map(|source| Path::new(source).canonicalize().ok()));
+    }
+    let mut files = files_matching(r"^\s*#\[(tokio::)?test", &["crates", "tests"].map(Path::new))?;
+    ensure!(!files.is_empty(), "no tests were found; run this command in the root of the workspace");
+    files.retain(|file| !Path::new(file).canonicalize().is_ok_and(|file| compiled.contains(&file)));
+    ensure!(
+        files.is_empty(),
+        "no test program includes {files:?}; add a `mod` line, or remove `test = false`"
+    );
+    Ok(())
+}
+
+/// Fails if a library has an example in its documentation although its manifest says `doctest = false`.
+pub fn check_examples() -> Result<()> {
     let metadata = cargo("metadata --no-deps --format-version 1").outcome()?.success()?.json()?;
     for package in metadata.list("packages")? {
-        for target in package.list("targets")?.iter().filter(|target| target["test"] == false) {
-            let root = Path::new(target.string("src_path")?);
-            let sources = match target.string("kind/0")? {
-                "lib" => root.with_file_name(""),
-                // The other files in the directory belong to the package's library.
-                "bin" => root.to_owned(),
-                _ => continue,
-            };
-            let mut grep = Command::new("grep");
-            let files = grep.args(["-rlE", r"^\s*#\[(tokio::)?test"]).arg(sources).outcome()?.text();
-            let manifest = package.string("manifest_path")?;
-            ensure!(
-                files.is_empty(),
-                "nothing runs the tests in {}; remove `test = false` from {manifest}",
-                files.trim()
-            );
+        let is_untested = |target: &&Value| target["kind"][0] == "lib" && target["doctest"] == false;
+        for library in package.list("targets")?.iter().filter(is_untested) {
+            let sources = Path::new(library.string("src_path")?).with_file_name("");
+            for file in files_matching(r"^\s*//[/!] ```", &[&sources])? {
+                let text = std::fs::read_to_string(&file)?;
+                let fences = text.lines().map(str::trim).filter(|line| line.starts_with("//"));
+                let mut languages = fences.filter_map(|line| line.get(3..)?.strip_prefix(" ```")).step_by(2);
+                ensure!(
+                    !languages.any(|language| ["", "rust", "no_run", "should_panic"].contains(&language)),
+                    "nothing runs the example in {file}; remove `doctest = false` from {}",
+                    package.string("manifest_path")?
+                );
+            }
         }
     }
     Ok(())
