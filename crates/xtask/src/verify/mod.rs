@@ -59,7 +59,8 @@ pub fn run(options: &Options) -> Result<()> {
     }
     let mode = match &options.test {
         Some(text) => runner::Mode::Only(text),
-        None if options.all && !options.restart => runner::Mode::Resume,
+        None if options.restart => runner::Mode::Restart,
+        None if options.all => runner::Mode::Resume,
         None => runner::Mode::Repeat,
     };
     runner::run(&chosen, mode)

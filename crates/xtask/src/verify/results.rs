@@ -6,6 +6,7 @@ use e2e::{Run, binaries};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::fs::File;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
@@ -13,6 +14,14 @@ use std::time::Duration;
 /// Returns the directory of the saved results and of the tests' logs.
 pub fn directory() -> PathBuf {
     binaries::target_dir().join("verify")
+}
+
+/// Keeps other runs out until the returned file is closed. They would disturb each other's tests and results.
+pub fn lock() -> Result<File> {
+    std::fs::create_dir_all(directory())?;
+    let file = File::create(directory().join("lock"))?;
+    file.try_lock().context("another run of the suites is in progress; wait for it, or stop it")?;
+    Ok(file)
 }
 
 /// Identifies the source in the work tree: by its commit, such as `191fd9c9`, or with uncommitted changes by the
@@ -92,9 +101,18 @@ impl Results {
         Ok(())
     }
 
-    /// Discards the result of a suite.
-    pub fn forget(&mut self, suite: &str) {
-        self.suites.remove(suite);
+    /// Makes all tests of a suite run again. Their failures stay on record.
+    pub fn repeat(&mut self, suite: &str) {
+        for test in self.suites.get_mut(suite).into_iter().flat_map(|result| result.tests.values_mut()) {
+            test.passed = false;
+        }
+    }
+
+    /// Adds a test to a suite that has begun, which therefore has not passed until that test has.
+    pub fn expect(&mut self, suite: &str, test: &str) {
+        if let Some(result) = self.suites.get_mut(suite) {
+            result.tests.entry(test.into()).or_default();
+        }
     }
 
     /// Starts or continues a suite that consists of `tests`. A result from another source is discarded.
@@ -197,7 +215,10 @@ mod tests {
         results.record("faults", "a", false, MINUTE);
         results.record("faults", "b", true, MINUTE);
         assert_eq!(row(&results), "faults FAILED (1 of 2) 0:02:00 one");
+        results.repeat("faults");
+        assert!(!results.test_has_passed("faults", "b"));
         results.record("faults", "a", true, MINUTE);
+        results.record("faults", "b", true, MINUTE);
         assert_eq!(row(&results), "faults passed (1 on a retry) 0:02:00 one");
     }
 }

@@ -27,8 +27,10 @@ const LOG_TAIL_LINES: usize = 40;
 pub enum Mode<'a> {
     /// Those that have not yet passed on the current source.
     Resume,
-    /// All of them.
+    /// All of them. Their earlier failures on the current source stay on record.
     Repeat,
+    /// All of them, after all earlier results have been discarded.
+    Restart,
     /// Those whose names contain this text.
     Only(&'a str),
 }
@@ -49,30 +51,33 @@ struct Runner<'a> {
 
 /// Runs `chosen`, even after a suite has failed, and prints the table of results.
 pub fn run(chosen: &[&Suite], mode: Mode) -> Result<()> {
+    let _lock = results::lock()?;
     let saves_results = !matches!(mode, Mode::Only(_)) && std::env::var_os("BLOCKD_BIN_DIR").is_none();
     let mut runner = Runner {
         mode,
         source: results::source_id()?,
-        results: if saves_results { Results::load()? } else { Results::default() },
+        results: if saves_results && mode != Mode::Restart { Results::load()? } else { Results::default() },
         saves_results,
         tests: Vec::new(),
         prepared: BTreeMap::new(),
     };
     if mode == Mode::Repeat {
-        chosen.iter().for_each(|suite| runner.results.forget(suite.name));
-        if chosen.len() == suites::SUITES.len() {
-            runner.results.forget(BUILD);
-        }
+        chosen.iter().for_each(|suite| runner.results.repeat(suite.name));
     }
-    let pending = Vec::from_iter(chosen.iter().copied().filter(|suite| !runner.has_passed(suite)));
-    let result = runner.prepare(&pending).and_then(|()| pending.iter().try_for_each(|s| runner.run_suite(s)));
+    let mut pending = Vec::from_iter(chosen.iter().copied().filter(|suite| !runner.has_passed(suite)));
+    let result =
+        runner.prepare(&mut pending).and_then(|()| pending.iter().try_for_each(|s| runner.run_suite(s)));
     if saves_results {
         print!("\n{}", runner.results.table());
     }
     result?;
     let failed =
-        Vec::from_iter(chosen.iter().filter(|suite| !runner.has_passed(suite)).map(|suite| suite.name));
-    ensure!(failed.is_empty(), "to repeat the suites that failed, pass `--suite {}`", failed.join(","));
+        Vec::from_iter(pending.iter().filter(|suite| !runner.has_passed(suite)).map(|suite| suite.name));
+    ensure!(
+        failed.is_empty(),
+        "these suites have failed; to repeat them, pass `--suite {}`",
+        failed.join(",")
+    );
     Ok(())
 }
 
@@ -81,50 +86,56 @@ impl Runner<'_> {
         self.results.has_passed(suite.name, &self.source)
     }
 
-    /// Builds and installs everything before the first test, so that no build disturbs a test.
-    fn prepare(&mut self, pending: &[&Suite]) -> Result<()> {
-        if !pending.iter().any(|suite| matches!(suite.work, Work::Tests(_)) || !suite.needs.is_empty()) {
-            return Ok(());
-        }
+    /// Builds and installs everything before the first test, so that no build disturbs a test. Removes from `pending`
+    /// the suites that have none of the chosen tests.
+    fn prepare(&mut self, pending: &mut Vec<&Suite>) -> Result<()> {
         self.results.begin(BUILD, &self.source, std::iter::empty());
-        let start = Instant::now();
         if pending.iter().any(|suite| matches!(suite.work, Work::Tests(_))) {
-            self.tests = harness::ignored_tests(&harness::build_all()?)?;
-            self.record_build("tests", true, start.elapsed())?;
+            self.tests = self.build("tests", || harness::ignored_tests(&harness::build_all()?))??;
+        }
+        if let Mode::Only(text) = self.mode {
+            pending.retain(|suite| !self.test_names(suite).is_empty());
+            ensure!(!pending.is_empty(), "no test of the chosen suites has `{text}` in its name");
         }
         for need in BTreeSet::from_iter(pending.iter().flat_map(|suite| suite.needs)) {
-            let start = Instant::now();
             // Only the suites that need it fail, so that one missing tool does not cost a whole run.
-            let variables = provide(*need).inspect_err(|error| eprintln!("error: {error:#}"));
-            self.record_build(&format!("{need:?}"), variables.is_ok(), start.elapsed())?;
-            self.prepared.extend(variables.ok().map(|variables| (*need, variables)));
+            match self.build(&format!("{need:?}"), || provide(*need))? {
+                Ok(variables) => drop(self.prepared.insert(*need, variables)),
+                Err(error) => eprintln!("error: {error:#}"),
+            }
         }
         Ok(())
     }
 
-    /// Keeps the duration of the first build. A resumed run finds everything up to date.
-    fn record_build(&mut self, name: &str, passed: bool, duration: Duration) -> Result<()> {
-        if passed && self.results.test_has_passed(BUILD, name) {
-            return Ok(());
+    /// Runs and records one build, whose own result is the inner one. The record keeps the duration of the first
+    /// build, because a resumed run finds everything up to date.
+    fn build<T>(&mut self, name: &str, build: impl FnOnce() -> Result<T>) -> Result<Result<T>> {
+        self.results.expect(BUILD, name);
+        self.save()?;
+        let start = Instant::now();
+        let result = build();
+        if result.is_err() || !self.results.test_has_passed(BUILD, name) {
+            self.record(BUILD, name, result.is_ok(), start.elapsed())?;
         }
-        self.record(BUILD, name, passed, duration)
+        Ok(result)
     }
 
     fn record(&mut self, suite: &str, test: &str, passed: bool, duration: Duration) -> Result<()> {
+        ensure!(
+            !self.saves_results || results::source_id()? == self.source,
+            "the source has changed during the run, so the result of {test} is not saved. `git status` shows the \
+             changes; write logs outside the work tree, or to a file whose name ends in .log"
+        );
         self.results.record(suite, test, passed, duration);
-        if self.saves_results {
-            ensure!(
-                results::source_id()? == self.source,
-                "the source has changed during the run, so the result of {test} is not saved; run the command again"
-            );
-            self.results.save()?;
-        }
-        Ok(())
+        self.save()
     }
 
-    /// Fails only if the run cannot continue. A failed test is recorded.
-    fn run_suite(&mut self, suite: &Suite) -> Result<()> {
-        eprintln!("\n=== {}: {}", suite.name, suite.description);
+    fn save(&self) -> Result<()> {
+        if self.saves_results { self.results.save() } else { Ok(()) }
+    }
+
+    /// Returns the full names of the chosen tests of a suite.
+    fn test_names(&self, suite: &Suite) -> Vec<String> {
         let mut names = match suite.work {
             Work::Check(_) => vec![suite.name.to_owned()],
             Work::Tests(_) => {
@@ -134,8 +145,14 @@ impl Runner<'_> {
         };
         if let Mode::Only(text) = self.mode {
             names.retain(|name| name.contains(text));
-            ensure!(!names.is_empty(), "no test of the suite {} has `{text}` in its name", suite.name);
         }
+        names
+    }
+
+    /// Fails only if the run cannot continue. A failed test is recorded.
+    fn run_suite(&mut self, suite: &Suite) -> Result<()> {
+        eprintln!("\n=== {}: {}", suite.name, suite.description);
+        let mut names = self.test_names(suite);
         ensure!(
             !names.is_empty(),
             "the suite {} has no tests; `cargo xtask verify` explains why",
@@ -144,6 +161,7 @@ impl Runner<'_> {
         self.results.begin(suite.name, &self.source, names.iter().cloned());
         names.retain(|name| !self.results.test_has_passed(suite.name, name));
         for name in names {
+            eprintln!("running          {name}");
             let start = Instant::now();
             let result = self.variables(suite).and_then(|variables| match suite.work {
                 Work::Check(check) => check(),
@@ -180,8 +198,12 @@ impl Runner<'_> {
         let path = logs.join(format!("{}.log", full_name.replace("::", ".")));
         let log = File::create(&path)?;
 
-        let mut command = Command::new("timeout");
-        command.args(["--foreground", TEST_TIMEOUT]).arg(&test.program.executable);
+        // The test also ends if this process is killed.
+        let mut command = Command::new("setpriv");
+        command
+            .words("--pdeathsig TERM timeout --foreground --kill-after 1m")
+            .arg(TEST_TIMEOUT)
+            .arg(&test.program.executable);
         command.words("--ignored --nocapture --exact").arg(&test.name).current_dir(&test.program.package_dir);
         // With `CI`, a test fails instead of being skipped.
         command.envs(variables).env("PATH", path_with_tools()?).env("CI", "true");
