@@ -22,6 +22,9 @@ jobs:
     container:
       image: rust:1.95-bookworm
       options: --privileged
+      # Loop devices appear only in the host's /dev.
+      volumes:
+        - /dev:/dev
     steps:
       - uses: actions/checkout@v4
       - run: rustup component add clippy rustfmt

@@ -23,7 +23,7 @@ const LTO_MIN_SEEDS: u64 = 3_000;
 #[derive(Parser)]
 #[command(name = "xtask", bin_name = "cargo xtask")]
 enum Task {
-    /// Run the checks that CI runs, or with --all every suite
+    /// Run the checks that every change must pass, or with --all every suite
     ///
     /// Without options, it checks formatting and clippy, runs all tests that are not ignored and 150 simulator
     /// seeds, and requires the simulator to find every seeded bug. As root on Debian, it first installs missing NBD
