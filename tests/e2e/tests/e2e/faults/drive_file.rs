@@ -2,8 +2,9 @@
 
 use crate::{BLOCK_SIZE, TestRng};
 use anyhow::Result;
-use e2e::{Cluster, Json, Run};
+use e2e::{Cluster, Json, Run, wait_until};
 use rand::{Rng, SeedableRng};
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::ops::Range;
@@ -33,16 +34,24 @@ pub struct DriveFile {
     rng: TestRng,
 }
 
+fn inspect(cluster: &Cluster, node: &str) -> Result<Value> {
+    let mut inspect = cluster.host().command("blockd");
+    inspect.args(["inspect", "--force"]).arg(cluster.drive_path(node)).outcome()?.success()?.json()
+}
+
+/// Waits until the journal of an idle node's drive is empty. Until then, it has a second copy of the latest writes.
+pub fn wait_for_writeback(cluster: &Cluster, node: &str) -> Result<()> {
+    wait_until("an empty journal", 120, || Ok(inspect(cluster, node)?.uint("journal/batches")? == 0))
+}
+
 impl DriveFile {
     pub fn open(cluster: &Cluster, node: &str) -> Result<DriveFile> {
-        let path = cluster.drive_path(node);
         // The layout never changes, so it is safe to read while blockd is using the drive.
-        let inspected = cluster.host().command("blockd").args(["inspect", "--force"]).arg(&path).outcome()?;
-        let drive = inspected.success()?.json()?;
+        let drive = inspect(cluster, node)?;
         let position = |key| drive["superblock"]["layout"].uint(key).map(|page| page * BLOCK_SIZE as u64);
         let table = position("table_start")?..position("data_start")?;
         Ok(DriveFile {
-            file: File::options().read(true).write(true).open(path)?,
+            file: File::options().read(true).write(true).open(cluster.drive_path(node))?,
             table,
             rng: TestRng::seed_from_u64(1),
         })
