@@ -209,7 +209,7 @@ impl<'a> TestRun<'a> {
             dir: dir.join("files"),
         };
         match files::missing() {
-            Some(why) => crate::skip(&why),
+            Some(why) => crate::skip(why),
             None => drop(scope.spawn(move || files.run())),
         }
         let operator = Operator {
