@@ -14,14 +14,15 @@ use std::process::{Command, Stdio};
 /// it and repeats the notices at its end.
 pub const SKIP_LOG_VARIABLE: &str = "BLOCKD_SKIP_LOG";
 
-/// The third-party NBD clients.
-pub const CLIENTS: &[&str] = &["qemu-img", "qemu-io", "qemu-storage-daemon", "nbdinfo", "nbdcopy", "fio"];
+/// The third-party NBD clients, and `file`, which `nbdinfo` runs.
+pub const CLIENTS: &[&str] =
+    &["qemu-img", "qemu-io", "qemu-storage-daemon", "nbdinfo", "nbdcopy", "fio", "file"];
 /// The test harness for the Proxmox VE plugin.
 pub const PERL: &[&str] = &["prove"];
 /// The programs that `jepsen-like` needs for its networks and its file system workload, and the packet capture.
 pub const FAULT_INJECTION: &[&str] = &["ip", "tc", "nft", "mke2fs", "tcpdump"];
-/// The programs with which the CSI driver formats volumes.
-pub const FILE_SYSTEMS: &[&str] = &["mke2fs", "mkfs.xfs"];
+/// The programs with which the CSI driver formats volumes, and with which tests map and mount them.
+pub const FILE_SYSTEMS: &[&str] = &["mke2fs", "mkfs.xfs", "mount", "losetup"];
 
 /// The Debian packages that start a service of the same name.
 const SERVERS: &[&str] = &["postgresql", "prometheus", "redis-server"];
@@ -34,6 +35,7 @@ fn package_of(program: &str) -> &str {
         "qemu-system-x86_64" => "qemu-system-x86",
         "nbdinfo" | "nbdcopy" => "libnbd-bin",
         "ip" | "tc" => "iproute2",
+        "losetup" => "mount",
         "prove" => "perl",
         "nft" => "nftables",
         "mke2fs" | "e2fsck" => "e2fsprogs",

@@ -62,12 +62,17 @@ const FULL_FILE_SYSTEM: &str = r#"
 #[test]
 fn full_system_disk_is_reported_for_every_daemon() -> Result<()> {
     let host = Host::shared()?;
-    if Command::new("unshare").args(["-rm", "true"]).run().is_err() {
+    // Root needs no user namespace, and cannot create one inside a chroot.
+    let namespaces = if rustix::process::geteuid().is_root() { "-m" } else { "-rm" };
+    if Command::new("unshare").args([namespaces, "true"]).run().is_err() {
         return prerequisites::skip("mount namespaces are not available");
     }
     let dir = tempfile::tempdir()?;
     let mut shell = Command::new("unshare");
-    shell.args(["-rm", "sh", "-c", FULL_FILE_SYSTEM]).arg(host.bin_dir().join("blockctl")).arg(dir.path());
+    shell
+        .args([namespaces, "sh", "-c", FULL_FILE_SYSTEM])
+        .arg(host.bin_dir().join("blockctl"))
+        .arg(dir.path());
     let status = shell.run()?;
     for expected in ["HEALTH_ERR", "node n1", "metad 1", "metad 2", "metad 3"] {
         assert!(status.contains(expected), "{status}");
