@@ -46,7 +46,7 @@ impl Hosts {
         Command::new("sh").args(["-c", r#"printf %s "$1" >"$0""#]).arg(&systemctl).arg(SYSTEMCTL).run()?;
         std::fs::set_permissions(systemctl, std::fs::Permissions::from_mode(0o755))?;
         let mut reaper = Command::new("sh");
-        reaper.args(["-c", r#"read -r line; cat "$0"/*/*.pid | xargs -r kill -KILL"#]).arg(dir.path());
+        reaper.args(["-c", r#"read -r line; kill -KILL $(cat "$0"/*/*.pid)"#]).arg(dir.path());
         let reaper = reaper.process_group(0).stdin(Stdio::piped()).stderr(Stdio::null()).spawn()?;
         let network = format!("127.{}.{}", 100 + number, std::process::id() % 256);
         Ok(Hosts { machine, dir, network, reaper })
