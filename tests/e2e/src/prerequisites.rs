@@ -62,6 +62,26 @@ pub fn missing_packages(programs: &[&str]) -> Option<String> {
     (!missing.is_empty()).then(|| Vec::from_iter(missing).join(" "))
 }
 
+/// Updates apt's package lists, and runs `apt-get install` with `args`, which is split at whitespace. Needs root.
+///
+/// # Errors
+///
+/// Fails if the installation does.
+pub fn apt_install(args: &str) -> Result<()> {
+    // Several suites run at once, and apt fails instead of waiting for another instance.
+    let lock = std::fs::File::open("/var/lib/apt")?;
+    lock.lock()?;
+    let apt = |args: &str| {
+        let mut apt = Command::new("apt-get");
+        apt.env("DEBIAN_FRONTEND", "noninteractive").stdin(Stdio::null()).words(args).run()
+    };
+    // This fails if any source is unreachable. The installation shows whether that matters.
+    if let Err(e) = apt("update -q") {
+        eprintln!("warning: {e:#}");
+    }
+    apt(&format!("install -q -y --no-install-recommends {args}")).map(drop)
+}
+
 /// Installs missing `programs` with `apt-get` if this process runs as root, and announces it. A failed
 /// installation is only a warning, because the code that needs a program reports its absence.
 pub fn install_if_root(programs: &[&str]) {
@@ -70,11 +90,8 @@ pub fn install_if_root(programs: &[&str]) {
         return;
     }
     eprintln!("Running as root: installing the missing packages {packages}");
-    for args in ["update -q".to_owned(), format!("install -q -y --no-install-recommends {packages}")] {
-        let mut apt = Command::new("apt-get");
-        if let Err(e) = apt.env("DEBIAN_FRONTEND", "noninteractive").stdin(Stdio::null()).words(&args).run() {
-            eprintln!("warning: {e:#}");
-        }
+    if let Err(e) = apt_install(&packages) {
+        eprintln!("warning: {e:#}");
     }
     // Debian enables and starts the service of a server, but tests start their own.
     let servers = packages.split(' ').filter(|package| SERVERS.contains(package));

@@ -136,21 +136,12 @@ fn require_qemu() -> Result<()> {
 /// Installs `packages` from Debian 12's backports, and adds that source first if the machine lacks it.
 fn install_from_backports(packages: &str) -> Result<()> {
     const SOURCE_FILE: &str = "/etc/apt/sources.list.d/bookworm-backports.list";
-    let apt = |args: &str| {
-        Command::new("apt-get")
-            .env("DEBIAN_FRONTEND", "noninteractive")
-            .stdin(Stdio::null())
-            .words(args)
-            .run()
-    };
     if hosts::mirror("Debian Backports")?.is_none() {
         let mirror = hosts::mirror("Debian")?.context("apt knows no mirror of Debian")?;
         eprintln!("Adding bookworm-backports to {SOURCE_FILE}");
         fs::write(SOURCE_FILE, format!("deb {mirror} bookworm-backports main\n"))?;
-        // This fails if any other source is unreachable. The installation shows whether that matters.
-        let _ = apt("update -q");
     }
-    apt(&format!("install -q -y --no-install-recommends -t bookworm-backports {packages}")).map(drop)
+    prerequisites::apt_install(&format!("-t bookworm-backports {packages}"))
 }
 
 /// Returns QEMU's messages and the end of the guest's console.

@@ -63,8 +63,7 @@ pub fn ansible_program(name: &str) -> Result<PathBuf> {
     let environment = cached("venv", ANSIBLE_PACKAGES, |dir| {
         let create = || Command::new("python3").words("-m venv").arg(dir).run();
         if create().is_err() {
-            let mut apt = Command::new("apt-get");
-            apt.env("DEBIAN_FRONTEND", "noninteractive").words("install -q -y python3-venv").run()?;
+            prerequisites::apt_install("python3-venv")?;
             create()?;
         }
         Command::new(dir.join("bin/pip")).words("install --quiet").words(ANSIBLE_PACKAGES).run().map(drop)
