@@ -70,11 +70,16 @@ impl Steps {
     }
 }
 
+/// Installs the programs that tests of many kinds use, if this process runs as root.
+pub fn install_common_programs() {
+    use prerequisites::{CLIENTS, FAULT_INJECTION, FILE_SYSTEMS, PERL};
+    prerequisites::install_if_root(&[CLIENTS, FAULT_INJECTION, FILE_SYSTEMS, PERL].concat());
+}
+
 /// Runs all steps, even after one has failed, and prints a summary.
 pub fn run(skips: Skips) -> Result<()> {
-    use prerequisites::{CLIENTS, FAULT_INJECTION, FILE_SYSTEMS, PERL};
     let start = Instant::now();
-    prerequisites::install_if_root(&[CLIENTS, FAULT_INJECTION, FILE_SYSTEMS, PERL].concat());
+    install_common_programs();
     let skip_log = tempfile::NamedTempFile::new()?;
     let run_tests =
         |programs: &[TestProgram], options: &str| run_tests(programs, options, skips, skip_log.path());

@@ -1,7 +1,7 @@
 //! `cargo xtask verify`: the two levels of checks.
 //!
 //! The [default level](default) is the README's test command, and CI runs it for every change. `--all` runs every
-//! [suite](suites), the first of which is the default level. No test is outside these two: the default level fails if
+//! [suite](suites), one of which is the default level. No test is outside these two: the default level fails if
 //! an ignored test belongs to no suite.
 
 mod default;
@@ -41,7 +41,7 @@ fn suite_names() -> PossibleValuesParser {
 pub fn run(options: &Options) -> Result<()> {
     if options.list {
         SUITES.iter().for_each(|suite| println!("{:<13}{}", suite.name, suite.description));
-        println!("\n{}", results::Results::load()?.table());
+        println!("\n{}", results::Results::load()?.table(&results::source_id()?));
         return Ok(());
     }
     if !options.all && options.suite.is_empty() {

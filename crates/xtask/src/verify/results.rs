@@ -1,6 +1,6 @@
 //! The results of the suites, saved after each test so that an interrupted run can resume.
 
-use super::suites::SUITES;
+use super::suites::{CLEAN_ROOM, DEFAULT, SUITES};
 use anyhow::{Context, Result};
 use e2e::{Run, binaries};
 use serde::{Deserialize, Serialize};
@@ -39,6 +39,11 @@ pub fn source_id() -> Result<String> {
     git("add --all")?;
     let tree = git("write-tree")?;
     Ok(if tree == git("rev-parse HEAD^{tree}")? { commit } else { format!("{commit}+{}", &tree[..6]) })
+}
+
+/// Returns whether a [`source_id`] names a commit without any uncommitted changes.
+pub fn is_commit(source: &str) -> bool {
+    !source.contains('+')
 }
 
 /// The attempts at one test, or at a suite that is a single check.
@@ -136,32 +141,42 @@ impl Results {
         self.suites.get(suite).and_then(|result| result.tests.get(test)).is_some_and(|test| test.passed)
     }
 
+    /// Returns whether a suite has begun on `source`, whatever its result.
+    pub fn has_begun(&self, suite: &str, source: &str) -> bool {
+        self.suites.get(suite).is_some_and(|result| result.source == source)
+    }
+
     /// Returns whether the whole suite has passed on `source`.
     pub fn has_passed(&self, suite: &str, source: &str) -> bool {
         let result = self.suites.get(suite);
         result.is_some_and(|result| result.source == source && result.tests.values().all(|test| test.passed))
     }
 
-    /// Returns the table of all suites, with their last results.
-    pub fn table(&self) -> String {
+    /// Returns whether the suite `default` has not run by itself on `source`, but has passed in the clean room.
+    fn clean_room_covers_default(&self, source: &str) -> bool {
+        !self.has_begun(DEFAULT, source) && is_commit(source) && self.has_passed(CLEAN_ROOM, source)
+    }
+
+    /// Returns the table of all suites, with their last results. `source` is that of the work tree.
+    pub fn table(&self, source: &str) -> String {
         let mut table = String::new();
         let mut row = |suite: &str, result: &str, duration: &str, commit: &str| {
             let line = format!("{suite:<14}{result:<24}{duration:>8}  {commit}");
             writeln!(table, "{}", line.trim_end()).expect("writing to a string");
         };
         row("SUITE", "RESULT", "DURATION", "COMMIT");
-        let mut total = Duration::ZERO;
         for name in std::iter::once(super::runner::BUILD).chain(SUITES.iter().map(|suite| suite.name)) {
             match self.suites.get(name) {
+                _ if name == DEFAULT && self.clean_room_covers_default(source) => {
+                    row(name, "passed in clean-room", "", source);
+                }
                 Some(result) => {
                     let duration = result.tests.values().map(|test| test.duration).sum();
-                    total += duration;
                     row(name, &result.summary(), &clock_time(duration), &result.source);
                 }
                 None => row(name, "not run", "", ""),
             }
         }
-        row("total", "", &clock_time(total), "");
         table
     }
 }
@@ -183,7 +198,7 @@ mod tests {
     }
 
     fn row(results: &Results) -> String {
-        let table = results.table();
+        let table = results.table("one");
         let line = table.lines().find(|line| line.starts_with("faults")).unwrap();
         Vec::from_iter(line.split_whitespace()).join(" ")
     }
@@ -205,6 +220,21 @@ mod tests {
 
         begin(&mut results, "two");
         assert!(!results.test_has_passed("faults", "a"));
+    }
+
+    #[test]
+    fn the_clean_room_covers_the_default_suite_only_for_its_own_commit() {
+        let mut results = Results::default();
+        let mut run = |suite: &str, source: &str, passed: bool| {
+            results.begin(suite, source, std::iter::empty());
+            results.record(suite, "a", passed, MINUTE);
+            assert!(!results.clean_room_covers_default("two"));
+            results.table(source).contains("passed in clean-room")
+        };
+        assert!(!run(CLEAN_ROOM, "one+changes", true));
+        assert!(!run(CLEAN_ROOM, "one", false));
+        assert!(run(CLEAN_ROOM, "one", true));
+        assert!(!run(DEFAULT, "one", false));
     }
 
     #[test]

@@ -1,8 +1,8 @@
-//! Prepares what the chosen suites need, runs them one test at a time, and records their results.
+//! Prepares what the chosen suites need, runs them in their [queues](Queue), and records their results.
 
 use super::harness::{self, IgnoredTest};
 use super::results::{self, Results, clock_time};
-use super::suites::{self, Need, Suite, Work};
+use super::suites::{self, Need, Queue, Suite, Work};
 use crate::{package, previous};
 use anyhow::{Context, Result, ensure};
 use e2e::{Run, binaries, prerequisites};
@@ -11,6 +11,7 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// The name under which the table shows the builds and installations that the suites share.
@@ -41,7 +42,7 @@ type Variables = Vec<(&'static str, OsString)>;
 struct Runner<'a> {
     mode: Mode<'a>,
     source: String,
-    results: Results,
+    results: Mutex<Results>,
     /// A run of some tests, or of programs that were built elsewhere, says nothing about a suite on this source.
     saves_results: bool,
     tests: Vec<IgnoredTest>,
@@ -53,22 +54,32 @@ struct Runner<'a> {
 pub fn run(chosen: &[&Suite], mode: Mode) -> Result<()> {
     let _lock = results::lock()?;
     let saves_results = !matches!(mode, Mode::Only(_)) && std::env::var_os("BLOCKD_BIN_DIR").is_none();
+    let start = Instant::now();
+    let mut results =
+        if saves_results && mode != Mode::Restart { Results::load()? } else { Results::default() };
+    if mode == Mode::Repeat {
+        chosen.iter().for_each(|suite| results.repeat(suite.name));
+    }
     let mut runner = Runner {
         mode,
         source: results::source_id()?,
-        results: if saves_results && mode != Mode::Restart { Results::load()? } else { Results::default() },
+        results: Mutex::new(results),
         saves_results,
         tests: Vec::new(),
         prepared: BTreeMap::new(),
     };
-    if mode == Mode::Repeat {
-        chosen.iter().for_each(|suite| runner.results.repeat(suite.name));
-    }
     let mut pending = Vec::from_iter(chosen.iter().copied().filter(|suite| !runner.has_passed(suite)));
-    let result =
-        runner.prepare(&mut pending).and_then(|()| pending.iter().try_for_each(|s| runner.run_suite(s)));
+    // The clean room runs the default level on the last commit. A second run on the same source would check no more.
+    if matches!(mode, Mode::Resume | Mode::Restart)
+        && results::is_commit(&runner.source)
+        && !runner.results().has_begun(suites::DEFAULT, &runner.source)
+    {
+        pending.retain(|suite| suite.name != suites::DEFAULT);
+    }
+    let result = runner.prepare(&mut pending).and_then(|()| runner.run_queues(&pending));
     if saves_results {
-        print!("\n{}", runner.results.table());
+        print!("\n{}", runner.results().table(&runner.source));
+        println!("This run took {}.", clock_time(start.elapsed()));
     }
     result?;
     let failed =
@@ -82,15 +93,20 @@ pub fn run(chosen: &[&Suite], mode: Mode) -> Result<()> {
 }
 
 impl Runner<'_> {
+    fn results(&self) -> MutexGuard<'_, Results> {
+        self.results.lock().expect("no queue panics")
+    }
+
     fn has_passed(&self, suite: &Suite) -> bool {
-        self.results.has_passed(suite.name, &self.source)
+        self.results().has_passed(suite.name, &self.source)
     }
 
     /// Builds and installs everything before the first test, so that no build disturbs a test. Removes from `pending`
     /// the suites that have none of the chosen tests.
     fn prepare(&mut self, pending: &mut Vec<&Suite>) -> Result<()> {
-        self.results.begin(BUILD, &self.source, std::iter::empty());
+        self.results().begin(BUILD, &self.source, std::iter::empty());
         if pending.iter().any(|suite| matches!(suite.work, Work::Tests(_))) {
+            super::default::install_common_programs();
             self.tests = self.build("tests", || harness::ignored_tests(&harness::build_all()?))??;
         }
         if let Mode::Only(text) = self.mode {
@@ -109,29 +125,29 @@ impl Runner<'_> {
 
     /// Runs and records one build, whose own result is the inner one. The record keeps the duration of the first
     /// build, because a resumed run finds everything up to date.
-    fn build<T>(&mut self, name: &str, build: impl FnOnce() -> Result<T>) -> Result<Result<T>> {
-        self.results.expect(BUILD, name);
+    fn build<T>(&self, name: &str, build: impl FnOnce() -> Result<T>) -> Result<Result<T>> {
+        self.results().expect(BUILD, name);
         self.save()?;
         let start = Instant::now();
         let result = build();
-        if result.is_err() || !self.results.test_has_passed(BUILD, name) {
+        if result.is_err() || !self.results().test_has_passed(BUILD, name) {
             self.record(BUILD, name, result.is_ok(), start.elapsed())?;
         }
         Ok(result)
     }
 
-    fn record(&mut self, suite: &str, test: &str, passed: bool, duration: Duration) -> Result<()> {
+    fn record(&self, suite: &str, test: &str, passed: bool, duration: Duration) -> Result<()> {
         ensure!(
             !self.saves_results || results::source_id()? == self.source,
             "the source has changed during the run, so the result of {test} is not saved. `git status` shows the \
              changes; write logs outside the work tree, or to a file whose name ends in .log"
         );
-        self.results.record(suite, test, passed, duration);
+        self.results().record(suite, test, passed, duration);
         self.save()
     }
 
     fn save(&self) -> Result<()> {
-        if self.saves_results { self.results.save() } else { Ok(()) }
+        if self.saves_results { self.results().save() } else { Ok(()) }
     }
 
     /// Returns the full names of the chosen tests of a suite.
@@ -149,8 +165,24 @@ impl Runner<'_> {
         names
     }
 
+    fn run_queues(&self, pending: &[&Suite]) -> Result<()> {
+        let run_queue = |queue: Queue| {
+            if queue == Queue::Background {
+                // On Linux, the priority belongs to the thread, and its child processes inherit it.
+                rustix::process::nice(19)?;
+            }
+            pending.iter().filter(|suite| suite.queue == queue).try_for_each(|suite| self.run_suite(suite))
+        };
+        std::thread::scope(|scope| {
+            let queues = [Queue::Clusters, Queue::Platforms, Queue::Background];
+            let threads = queues.map(|queue| scope.spawn(move || run_queue(queue)));
+            threads.into_iter().try_for_each(|thread| thread.join().expect("no queue panics"))
+        })?;
+        run_queue(Queue::Exclusive)
+    }
+
     /// Fails only if the run cannot continue. A failed test is recorded.
-    fn run_suite(&mut self, suite: &Suite) -> Result<()> {
+    fn run_suite(&self, suite: &Suite) -> Result<()> {
         eprintln!("\n=== {}: {}", suite.name, suite.description);
         let mut names = self.test_names(suite);
         ensure!(
@@ -158,8 +190,8 @@ impl Runner<'_> {
             "the suite {} has no tests; `cargo xtask verify` explains why",
             suite.name
         );
-        self.results.begin(suite.name, &self.source, names.iter().cloned());
-        names.retain(|name| !self.results.test_has_passed(suite.name, name));
+        self.results().begin(suite.name, &self.source, names.iter().cloned());
+        names.retain(|name| !self.results().test_has_passed(suite.name, name));
         for name in names {
             eprintln!("running          {name}");
             let start = Instant::now();

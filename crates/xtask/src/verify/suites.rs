@@ -11,6 +11,11 @@ use e2e::{Run, binaries};
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+/// The name of the suite that consists of `cargo xtask verify`.
+pub const DEFAULT: &str = "default";
+/// The name of the suite that runs the README's commands, and so also [`DEFAULT`], on the last commit.
+pub const CLEAN_ROOM: &str = "clean-room";
+
 /// The distance between the first simulator seeds of two consecutive days.
 const SEEDS_PER_DAY: u64 = 1_000_000;
 /// The simulator's runs: the number of seeds, and the option that forces one kind of scenario.
@@ -30,7 +35,23 @@ pub struct Suite {
     pub needs_root: bool,
     /// What must exist before the suite starts. Tests install the Debian packages that they need themselves.
     pub needs: &'static [Need],
+    pub queue: Queue,
     pub work: Work,
+}
+
+/// Decides when a suite runs. Each queue runs one test at a time.
+///
+/// Tests with real daemons spend much of their time waiting, so all queues but the last run at the same time.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Queue {
+    /// Tests on development clusters.
+    Clusters,
+    /// Tests of the CSI driver, and tests that boot hosts or virtual machines.
+    Platforms,
+    /// Checks that only compute. They have the lowest priority, and so use the CPU time that the tests leave.
+    Background,
+    /// Checks that need all cores. They start when the other queues are empty.
+    Exclusive,
 }
 
 /// The content of a suite.
@@ -54,13 +75,14 @@ pub enum Need {
     Tool(&'static str),
 }
 
-/// All suites, in the order in which they run.
+/// All suites. Those of one queue run in this order.
 pub const SUITES: &[Suite] = &[
     Suite {
-        name: "default",
+        name: DEFAULT,
         description: "Everything that `cargo xtask verify` runs, with no test skipped",
         needs_root: true,
         needs: &[],
+        queue: Queue::Exclusive,
         work: Work::Check(|| default::run(default::Skips::Fail)),
     },
     Suite {
@@ -68,6 +90,7 @@ pub const SUITES: &[Suite] = &[
         description: "The documentation of all crates builds without warnings",
         needs_root: false,
         needs: &[],
+        queue: Queue::Background,
         work: Work::Check(|| {
             binaries::cargo("doc --no-deps").env("RUSTDOCFLAGS", "-D warnings").run_attached()
         }),
@@ -77,27 +100,31 @@ pub const SUITES: &[Suite] = &[
         description: "The licenses, bans and sources of deny.toml",
         needs_root: false,
         needs: &[Need::Tool("cargo-deny")],
+        queue: Queue::Background,
         work: Work::Check(check_dependencies),
-    },
-    Suite {
-        name: "simulator",
-        description: "2,000 simulator seeds that differ every day",
-        needs_root: false,
-        needs: &[],
-        work: Work::Check(simulate),
     },
     Suite {
         name: "models",
         description: "Long searches in the models of a session and of a backup repository",
         needs_root: false,
         needs: &[],
+        queue: Queue::Background,
         work: Work::Tests(&["volume::", "repository::tests::races::"]),
+    },
+    Suite {
+        name: "simulator",
+        description: "2,000 simulator seeds that differ every day",
+        needs_root: false,
+        needs: &[],
+        queue: Queue::Background,
+        work: Work::Check(simulate),
     },
     Suite {
         name: "fuzz",
         description: "Each fuzz target for a minute",
         needs_root: false,
         needs: &[],
+        queue: Queue::Exclusive,
         work: Work::Check(|| fuzz::run(&fuzz::Options::default())),
     },
     Suite {
@@ -105,6 +132,7 @@ pub const SUITES: &[Suite] = &[
         description: "NBD clients, snapshots, clones, streams, pools, mappings, and the read cache with Redis",
         needs_root: true,
         needs: &[Need::Programs],
+        queue: Queue::Clusters,
         work: Work::Tests(&["e2e::clients::", "e2e::volumes::", "e2e::operations::"]),
     },
     Suite {
@@ -112,6 +140,7 @@ pub const SUITES: &[Suite] = &[
         description: "Node failures, power losses, corruption, full drives, metadata loss and a saturated network",
         needs_root: true,
         needs: &[Need::Programs],
+        queue: Queue::Clusters,
         work: Work::Tests(&["e2e::faults::"]),
     },
     Suite {
@@ -119,6 +148,7 @@ pub const SUITES: &[Suite] = &[
         description: "Random faults on five nodes in network namespaces",
         needs_root: true,
         needs: &[Need::Programs],
+        queue: Queue::Clusters,
         work: Work::Tests(&["e2e::faults::random_faults::"]),
     },
     Suite {
@@ -126,6 +156,7 @@ pub const SUITES: &[Suite] = &[
         description: "Backups on a real S3 server, standby clusters and cold volumes",
         needs_root: false,
         needs: &[Need::Programs, Need::Tool("garage")],
+        queue: Queue::Clusters,
         work: Work::Tests(&["e2e::backups::", "repository::tests::garage::"]),
     },
     Suite {
@@ -133,6 +164,7 @@ pub const SUITES: &[Suite] = &[
         description: "Encrypted volumes with a real Vault server",
         needs_root: false,
         needs: &[Need::Programs, Need::Tool("vault")],
+        queue: Queue::Clusters,
         work: Work::Tests(&["e2e::encryption::"]),
     },
     Suite {
@@ -140,6 +172,7 @@ pub const SUITES: &[Suite] = &[
         description: "Metrics and alerts with Prometheus, the dashboard with Chromium, and doctor with real faults",
         needs_root: true,
         needs: &[Need::Programs],
+        queue: Queue::Clusters,
         work: Work::Tests(&["e2e::monitoring::"]),
     },
     Suite {
@@ -147,6 +180,7 @@ pub const SUITES: &[Suite] = &[
         description: "The CSI driver with each file system, with PostgreSQL and with 200 volumes",
         needs_root: true,
         needs: &[Need::Programs],
+        queue: Queue::Platforms,
         work: Work::Tests(&["csi::"]),
     },
     Suite {
@@ -154,6 +188,7 @@ pub const SUITES: &[Suite] = &[
         description: "Upgrades from the previous release under load, by hand and with Ansible",
         needs_root: true,
         needs: &[Need::Programs, Need::Package, Need::PreviousRelease],
+        queue: Queue::Platforms,
         work: Work::Tests(&["e2e::upgrade::", "hosts::ansible::upgrade::"]),
     },
     Suite {
@@ -161,6 +196,7 @@ pub const SUITES: &[Suite] = &[
         description: "The package and the Ansible collection on booted Debian hosts",
         needs_root: true,
         needs: &[Need::Programs, Need::Package],
+        queue: Queue::Platforms,
         work: Work::Tests(&["hosts::"]),
     },
     Suite {
@@ -168,13 +204,15 @@ pub const SUITES: &[Suite] = &[
         description: "Volumes as the disks of Linux guests under QEMU, and as kernel devices inside them",
         needs_root: true,
         needs: &[Need::Programs, Need::Package],
+        queue: Queue::Platforms,
         work: Work::Tests(&["guests::"]),
     },
     Suite {
-        name: "clean-room",
+        name: CLEAN_ROOM,
         description: "The README's commands on a minimal Debian 12, in a fresh clone of the last commit",
         needs_root: true,
         needs: &[],
+        queue: Queue::Exclusive,
         work: Work::Tests(&["e2e::clean_room::"]),
     },
 ];

@@ -6,8 +6,8 @@
 //! cargo xtask verify --suite faults              the long tests of one suite
 //! ```
 //!
-//! The long tests are `#[ignore]`d, and `cargo xtask verify --all` runs them. They use optimized binaries, run one at
-//! a time, and fail instead of being skipped if a prerequisite is missing.
+//! The long tests are `#[ignore]`d, and `cargo xtask verify --all` runs them. They use optimized binaries, and
+//! fail instead of being skipped if a prerequisite is missing.
 //!
 //! The tests wait for conditions and never assert how long something took; `cargo xtask bench` does
 //! that. The `e2e` library documents the helpers and the environment variables.
