@@ -1,8 +1,8 @@
 //! Converts audit records to and from protobuf.
 
 use crate::v1::AuditRecord;
-use ::audit::{ANONYMOUS, DENIED, Entry, OK, Record};
 use std::net::IpAddr;
+use tenancy::audit::{ANONYMOUS, DENIED, Entry, OK, Record};
 
 /// The action with which a node reports that a remote client has opened a volume, or has tried to.
 pub const NBD_OPEN: &str = "NbdOpen";

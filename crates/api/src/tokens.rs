@@ -22,11 +22,11 @@ pub const ADDRESS_HEADER: &str = "blockd-client-address";
 impl ApiToken {
     /// Returns the token's rights, or `None` if its role is from a later release.
     #[must_use]
-    pub fn rights(&self) -> Option<roles::Rights> {
+    pub fn rights(&self) -> Option<tenancy::roles::Rights> {
         self.role.parse().ok()
     }
 
-    /// Returns whether [`roles::table`] allows `action` to the token.
+    /// Returns whether [`tenancy::roles::table`] allows `action` to the token.
     #[must_use]
     pub fn may(&self, action: &str) -> bool {
         self.rights().is_some_and(|rights| rights.allow(action))

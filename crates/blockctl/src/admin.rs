@@ -9,7 +9,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 /// The path of the admin socket in blockd's default configuration.
-pub const DEFAULT_SOCKET: &str = mapper::DEFAULT_SOCKET;
+pub const DEFAULT_SOCKET: &str = kernel_devices::DEFAULT_SOCKET;
 
 /// The options that select the blockd on this host, for commands that act on that host only.
 #[derive(clap::Args, Debug)]

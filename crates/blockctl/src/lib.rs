@@ -64,7 +64,7 @@ use std::process::ExitCode;
 /// Runs `blockctl` with the arguments of this process and returns its exit code.
 #[must_use]
 pub fn main() -> ExitCode {
-    if let Some(exit) = manual::write_if_requested::<Cli>() {
+    if let Some(exit) = platform::manual::write_if_requested::<Cli>() {
         return exit;
     }
     let Cli { context, command } = match Cli::try_parse() {

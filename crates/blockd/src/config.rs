@@ -4,9 +4,9 @@
 //! Validation never touches a drive or a socket. `docs/reference/configuration.md` documents every key.
 
 use crate::shard::count::ShardCount;
-use daemon::config::{self, ConfigError};
-use daemon::{Address, OptionalPort};
 use hex::FromHex;
+use platform::config::{self, ConfigError};
+use platform::{Address, OptionalPort};
 use proto::limits::NAME_MAX;
 use proto::{ClusterId, NodeId, Span};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -22,7 +22,7 @@ const DISCARD_DELAY: Span = Span::secs(10);
 /// Maximum length of a Unix socket path in bytes: the size of `sun_path` without the terminating zero.
 pub const SOCKET_PATH_MAX: usize = 107;
 
-pub use daemon::LogFormat;
+pub use platform::LogFormat;
 
 /// The configuration of a node. [`Config::parse`] validates it and resolves its relative paths.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -7,7 +7,7 @@ use blockd::config::{Config, LogFormat};
 use blockd::shard::StopOutcome;
 use blockd::{startup, sys};
 use clap::Parser;
-use daemon::logging;
+use platform::logging;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -43,7 +43,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    manual::write_if_requested::<Arguments>().unwrap_or_else(|| daemon::finish(run()))
+    platform::manual::write_if_requested::<Arguments>().unwrap_or_else(|| platform::finish(run()))
 }
 
 fn run() -> anyhow::Result<ExitCode> {
@@ -56,10 +56,10 @@ fn run() -> anyhow::Result<ExitCode> {
         println!("{}: configuration is valid", arguments.config.display());
         return Ok(ExitCode::SUCCESS);
     }
-    daemon::abort_on_panic();
+    platform::abort_on_panic();
     sys::retain_freed_memory();
     let log = logging::start(&config.log, arguments.log_format.unwrap_or(config.log_format));
-    if let Err(error) = daemon::priority::become_io_flusher() {
+    if let Err(error) = platform::priority::become_io_flusher() {
         tracing::info!(%error, "without CAP_SYS_RESOURCE, kernel devices can hang when this host is short of memory");
     }
     let outcome = startup::run(&config, arguments.config, log, |params| {

@@ -26,10 +26,10 @@ use crate::state_dir::{Identity, StateDir, boot_id};
 use crate::sys;
 use anyhow::{Context, bail};
 use api::v1::RegisterRequest;
-use daemon::logging::FilterHandle;
-use daemon::{Address, OptionalPort};
 use node::NodeParams;
 use pki::{Credential, Subject};
+use platform::logging::FilterHandle;
+use platform::{Address, OptionalPort};
 use proto::compat::FeatureLevel;
 use proto::{DriveId, ProcessNumber, ShardId};
 use std::net::TcpListener;
@@ -124,7 +124,7 @@ pub fn run<C: StateMachine>(
         config: config_path,
     };
     start_control(runtime, setup, shards)?;
-    daemon::notify_ready();
+    platform::notify_ready();
     let outcome = launcher.run_all(ring, mailboxes, listeners.nbd);
     remove_sockets(config, owns_nbd_socket);
     if outcome == StopOutcome::Clean {
@@ -208,7 +208,7 @@ impl<C: StateMachine, F: Fn(NodeParams) -> C + Sync> Launcher<'_, F> {
             process: member.process,
             shard: ShardId { index, count },
             boot_id: boot_id().context("cannot read the kernel's boot id")?,
-            seed: daemon::random_u64().context("cannot get random bytes from the kernel")?,
+            seed: platform::random_u64().context("cannot get random bytes from the kernel")?,
             new_cipher: keys::xts::new_cipher,
         });
         let to_control = self.to_control.clone();
@@ -234,7 +234,7 @@ impl<C: StateMachine, F: Fn(NodeParams) -> C + Sync> Launcher<'_, F> {
 /// Ends the process after an error in a shard, because the others cannot work without it.
 fn or_exit<T>(shard: u8, result: anyhow::Result<T>) -> T {
     result.unwrap_or_else(|error| {
-        let _ = daemon::finish(Err(error.context(format!("shard {shard} has failed"))));
+        let _ = platform::finish(Err(error.context(format!("shard {shard} has failed"))));
         sys::exit_now(1)
     })
 }
@@ -357,7 +357,7 @@ fn registration(config: &Config, data: &DataListener) -> RegisterRequest {
     RegisterRequest {
         node: 0,
         cluster: Vec::new(),
-        name: config.name.clone().or_else(daemon::host_name).unwrap_or_default(),
+        name: config.name.clone().or_else(platform::host_name).unwrap_or_default(),
         zone: config.zone.clone(),
         data_address: data.address.to_string(),
         process: 0,

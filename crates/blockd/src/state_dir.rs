@@ -7,8 +7,8 @@ use crate::clients::{self, Clients};
 use crate::config::{format_cluster, parse_cluster};
 use crate::control::sockets;
 use crate::export::vhost_user;
-use daemon::files;
 use hex::FromHex;
+use platform::files;
 use proto::compat::FeatureLevel;
 use proto::control::health::FileSystemSpace;
 use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
@@ -98,7 +98,7 @@ impl StateDir {
     /// Returns the space of the directory's file system, if it reports any.
     #[must_use]
     pub fn space(&self) -> Option<FileSystemSpace> {
-        daemon::files::space(&self.path).map(|(free, total)| FileSystemSpace { free, total })
+        platform::files::space(&self.path).map(|(free, total)| FileSystemSpace { free, total })
     }
 
     /// Creates the directory if necessary, locks it, and increments the process counter.

@@ -5,6 +5,6 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     let arguments = csi::Arguments::parse();
-    daemon::abort_on_panic();
-    daemon::finish(csi::run(arguments).map(|()| ExitCode::SUCCESS))
+    platform::abort_on_panic();
+    platform::finish(csi::run(arguments).map(|()| ExitCode::SUCCESS))
 }

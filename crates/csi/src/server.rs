@@ -46,7 +46,7 @@ enum Command {
         #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         node_id: String,
         /// Socket of the host's mapping service
-        #[arg(long, value_name = "PATH", default_value = mapper::host::DEFAULT_SOCKET)]
+        #[arg(long, value_name = "PATH", default_value = kernel_devices::host::DEFAULT_SOCKET)]
         mapping_socket: PathBuf,
         /// Number of volumes that Kubernetes may publish to this host, or 0 for no limit
         #[arg(long, value_name = "N", default_value_t = 0)]
@@ -82,7 +82,7 @@ fn parse_endpoint(text: &str) -> Result<PathBuf, &'static str> {
 /// Fails if the credential is unusable or a socket cannot be opened.
 pub fn run(arguments: Arguments) -> Result<()> {
     let (Command::Controller(common) | Command::Node { common, .. }) = &arguments.command;
-    daemon::logging::start(&common.log, daemon::LogFormat::Logfmt);
+    platform::logging::start(&common.log, platform::LogFormat::Logfmt);
     crate::credential::load(&common.credential).context("cannot load the credential")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(serve(arguments.command));
@@ -144,7 +144,7 @@ fn listen(path: &Path) -> std::io::Result<UnixListenerStream> {
 async fn serve_pages(address: SocketAddr, calls: Arc<Calls>, role: Role) -> Result<()> {
     let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
     tracing::info!(address = %listener.local_addr()?, "serving /metrics and /healthz");
-    let metrics = move || async move { (daemon::metrics::CONTENT_TYPE, calls.metrics_page()) };
+    let metrics = move || async move { (platform::metrics::CONTENT_TYPE, calls.metrics_page()) };
     let health = move || async move {
         match role.check().await {
             Ok(()) => (StatusCode::OK, "ok\n".to_owned()),

@@ -251,7 +251,7 @@ impl Task {
 
     fn event(&mut self, event: ServiceEvent) {
         let now = self.now();
-        self.service.handle(now, daemon::wall_ms(), &self.state, event);
+        self.service.handle(now, platform::wall_ms(), &self.state, event);
         while let Some(effect) = self.service.poll() {
             self.effect(effect);
         }

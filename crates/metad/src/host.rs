@@ -7,7 +7,7 @@ use crate::access::gate::{self, METAD_PATH, TOKEN_PREFIX};
 use crate::access::upstream::{Advertised, redirect_in};
 use crate::config::{Config, WEB_PORT};
 use crate::metrics;
-use crate::monitoring::web::{OwnCertificate, Site, Web};
+use crate::monitoring::http::{OwnCertificate, Site, Web};
 use crate::raft::types::{Metrics, Raft};
 use crate::rpc::dry_run::WithDryRuns;
 use crate::rpc::local::LocalRpc;
@@ -21,8 +21,8 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::Uri;
 use axum::response::Response;
-use daemon::{Address, OptionalPort};
 use pki::Credential;
+use platform::{Address, OptionalPort};
 use std::fs::Permissions;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
@@ -127,7 +127,7 @@ impl Host {
                     break result;
                 }
                 () = &mut stop => break Ok(()),
-                () = watchdog.tick() => daemon::notify_alive(),
+                () = watchdog.tick() => platform::notify_alive(),
                 // Without a certificate there is nothing to offer, and a client should not have to wait.
                 accepted = self.listener.accept() => if accepted.is_err() {
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
@@ -172,7 +172,7 @@ fn advertised(config: &Config, address: &str, site: Option<&Site>) -> anyhow::Re
         Some(site) => format!("https://{}", web.with_port(site.listener.local_addr()?.port())),
         None => String::new(),
     };
-    let hosts = [main.host().to_owned(), web.host().to_owned()].into_iter().chain(daemon::host_name());
+    let hosts = [main.host().to_owned(), web.host().to_owned()].into_iter().chain(platform::host_name());
     let hosts = hosts.chain(config.certificate_names.iter().cloned()).collect();
     Ok(Advertised { address: address.into(), dashboard, hosts })
 }

@@ -2,9 +2,9 @@
 
 use anyhow::Context;
 use clap::Parser;
-use daemon::logging::FilterHandle;
 use metad::config::{Config, LogFormat};
 use metad::host::Host;
+use platform::logging::FilterHandle;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -37,7 +37,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    manual::write_if_requested::<Arguments>().unwrap_or_else(|| daemon::finish(run()))
+    platform::manual::write_if_requested::<Arguments>().unwrap_or_else(|| platform::finish(run()))
 }
 
 fn run() -> anyhow::Result<ExitCode> {
@@ -47,9 +47,9 @@ fn run() -> anyhow::Result<ExitCode> {
         println!("{}: configuration is valid", arguments.config.display());
         return Ok(ExitCode::SUCCESS);
     }
-    daemon::abort_on_panic();
-    let log = daemon::logging::start(&config.log, arguments.log_format.unwrap_or(config.log_format));
-    daemon::priority::raise();
+    platform::abort_on_panic();
+    let log = platform::logging::start(&config.log, arguments.log_format.unwrap_or(config.log_format));
+    platform::priority::raise();
     raise_file_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -118,7 +118,7 @@ async fn serve(config: &Config, path: PathBuf, log: FilterHandle) -> anyhow::Res
     tokio::spawn(async move {
         signals.stop(&path, &log).await;
         tracing::info!("shutting down");
-        daemon::notify_stopping();
+        platform::notify_stopping();
         let _ = stop_tx.send(());
         // A second signal exits immediately. That is safe because every acknowledged change is already on
         // disk.
@@ -126,7 +126,7 @@ async fn serve(config: &Config, path: PathBuf, log: FilterHandle) -> anyhow::Res
         tracing::warn!("received a second stop signal; exiting immediately");
         std::process::exit(1);
     });
-    daemon::notify_ready();
+    platform::notify_ready();
     metad.serve(async { drop(stop.await) }).await?;
     tracing::info!("metad stopped");
     Ok(())

@@ -3,7 +3,7 @@
 use crate::raft::types::{LogId, Metrics};
 use axum::http::StatusCode;
 use axum::routing::get;
-use daemon::metrics::{CONTENT_TYPE, Page, Value};
+use platform::metrics::{CONTENT_TYPE, Page, Value};
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tonic::transport::Server;
@@ -93,6 +93,6 @@ mod tests {
     fn every_metric_is_in_the_reference() {
         let page = render(&Metrics { millis_since_quorum_ack: Some(1), ..Metrics::new_initial(3) });
         let reference = include_str!("../../../docs/reference/metrics.md");
-        assert_eq!(daemon::metrics::undocumented(&page, reference), [""; 0]);
+        assert_eq!(platform::metrics::undocumented(&page, reference), [""; 0]);
     }
 }

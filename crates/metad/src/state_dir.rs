@@ -1,6 +1,6 @@
 //! metad's state directory: its lock and the recorded listen addresses.
 
-use daemon::files;
+use platform::files;
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
 use std::net::SocketAddr;

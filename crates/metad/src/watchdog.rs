@@ -9,7 +9,7 @@ pub struct Timer(Option<Interval>);
 
 impl Timer {
     pub fn new() -> Timer {
-        let mut interval = daemon::watchdog_interval().map(tokio::time::interval);
+        let mut interval = platform::watchdog_interval().map(tokio::time::interval);
         interval.iter_mut().for_each(|interval| interval.set_missed_tick_behavior(MissedTickBehavior::Delay));
         Timer(interval)
     }
@@ -27,7 +27,7 @@ pub async fn feed(driver: Driver, raft: Raft) {
     let mut timer = Timer::new();
     while timer.0.is_some() && driver.read(|_| ()).await.is_ok() && raft.with_raft_state(|_| ()).await.is_ok()
     {
-        daemon::notify_alive();
+        platform::notify_alive();
         timer.tick().await;
     }
 }

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The options with which cargo selects the packages of the programs.
-const PACKAGES: &str = "-p blockd -p metad -p blockctl -p mapper -p backupd";
+const PACKAGES: &str = "-p blockd -p metad -p blockctl -p kernel-devices -p backupd";
 const MAINTAINER: &str = "The blockd authors <blockd@users.noreply.github.com>";
 
 /// The files of `deploy/debian` that are installed unchanged, each with its destination and mode.

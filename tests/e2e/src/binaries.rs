@@ -82,7 +82,7 @@ fn link_programs(names: &[&str], from: &Path, to: &Path) -> Result<()> {
 ///
 /// Only blockd is on the data path, so only blockd gets the slow `dist` profile.
 pub fn build_dist() -> Result<PathBuf> {
-    let release = build("release", "-p metad -p blockctl -p mapper -p backupd")?;
+    let release = build("release", "-p metad -p blockctl -p kernel-devices -p backupd")?;
     let dist = build("dist", "-p blockd")?;
     link_programs(&["metad", "blockctl", "blockd-map", "blockd-backup"], &release, &dist)?;
     Ok(dist)

@@ -16,7 +16,7 @@ use store::medium::Medium;
 use store::view::{BlockView, BytesAt};
 
 #[allow(dead_code, reason = "the store's tests use the rest of this shared module")]
-#[path = "../../../crates/store/tests/mount/bench.rs"]
+#[path = "../../../crates/engine/store/tests/mount/bench.rs"]
 mod bench;
 
 const DRIVE: DriveId = DriveId(3);

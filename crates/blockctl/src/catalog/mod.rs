@@ -76,16 +76,15 @@ mod tests {
     fn the_catalog_lists_exactly_the_codes_that_can_be_raised() {
         let crates = [
             "api",
-            "backup",
-            "backup-catalog",
-            "backupd",
+            "backup/backupd",
+            "backup/repository",
             "blockctl",
             "blockd",
             "client",
-            "dashboard",
-            "meta",
+            "cluster/backup",
+            "cluster/meta",
             "metad",
-            "monitor",
+            "ops/web",
         ];
         let parent = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let source = crates.map(|name| source_code(&parent.join(name).join("src"))).concat();

@@ -6,7 +6,6 @@ use crate::output::{Format, Output, count, now_ms, table, text_if};
 use crate::values;
 use crate::watch::{self, Stream};
 use api::v1::ListAuditRequest;
-use audit::{Defect, Head, Record, Verifier};
 use client::control::{Control, Rpc};
 use proto::text::format_date;
 use serde_json::{Value, json};
@@ -15,6 +14,7 @@ use std::io::{BufRead, BufReader, BufWriter, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tenancy::audit::{Defect, Head, Record, Verifier};
 
 const COLUMNS: [&str; 8] = ["NUMBER", "TIME", "CALLER", "ADDRESS", "ACTION", "OBJECT", "RESULT", "DETAIL"];
 
@@ -103,7 +103,7 @@ fn to_json(record: &Record) -> Value {
 }
 
 fn to_row(Record { number, entry, .. }: Record) -> [String; 8] {
-    let audit::Entry { time_ms, caller, address, action, object, detail, result } = entry;
+    let tenancy::audit::Entry { time_ms, caller, address, action, object, detail, result } = entry;
     let row = [number.to_string(), format_date(time_ms), caller, address, action, object, result, detail];
     row.map(|cell| if cell.is_empty() { "-".into() } else { cell })
 }

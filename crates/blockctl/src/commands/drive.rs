@@ -189,7 +189,8 @@ pub(super) async fn list(context: &Context) -> Result<Vec<v1::Drive>> {
 }
 
 fn list_available() -> Result<Output> {
-    let devices = blockdev::inventory::list().map_err(|error| CliError::io("the block devices", &error))?;
+    let devices =
+        platform::devices::inventory::list().map_err(|error| CliError::io("the block devices", &error))?;
     let json = Value::from_iter(devices.iter().map(|device| {
         json!({
             "path": device.path.display().to_string(), "model": device.model, "serial": device.serial,

@@ -8,12 +8,12 @@ use api::v1;
 use client::control::{Rpc, request_id};
 use client::discovery::{CONFIG_FILE, CREDENTIAL_FILES, Config};
 use proto::text::format_date;
-use roles::{Rights, Role};
 use serde_json::{Value, json};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tenancy::roles::{Rights, Role};
 
 #[derive(clap::Subcommand, Debug)]
 #[command(infer_subcommands = true)]

@@ -111,7 +111,7 @@ pub async fn start(cluster: &DevCluster, daemons: &[Daemon]) -> Result<Vec<Daemo
 }
 
 async fn spawn_and_wait(cluster: &DevCluster, daemons: &[Daemon], spawned: &mut Vec<Spawned>) -> Result<()> {
-    let started_ms = daemon::wall_ms();
+    let started_ms = platform::wall_ms();
     for &daemon in daemons {
         match Process::find(cluster, daemon)? {
             None => spawned.push(Spawned::new(cluster, daemon)?),
@@ -180,12 +180,13 @@ fn shut_down(cluster: &DevCluster) -> Result<Vec<Daemon>> {
 
 /// Removes a node's kernel devices, whose requests would otherwise wait forever.
 fn unmap_all(socket: &Path) -> Result<()> {
-    let unmap = |status: &mapper::Status| match mapper::Mapping::new(socket, &status.name)?.unmap(true, false)
+    let unmap = |status: &kernel_devices::Status| match kernel_devices::Mapping::new(socket, &status.name)?
+        .unmap(true, false)
     {
-        Err(mapper::Error::NotMapped) => Ok(()),
+        Err(kernel_devices::Error::NotMapped) => Ok(()),
         result => result,
     };
-    let unmapped = mapper::list(socket).and_then(|mappings| mappings.iter().try_for_each(unmap));
+    let unmapped = kernel_devices::list(socket).and_then(|mappings| mappings.iter().try_for_each(unmap));
     unmapped.map_err(|error| io_error(socket.with_file_name("map"))(std::io::Error::other(error)))
 }
 

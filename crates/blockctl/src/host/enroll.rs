@@ -10,8 +10,8 @@ use crate::output::{Output, details};
 use api::v1;
 use api::v1::blockd_admin_client::BlockdAdminClient;
 use client::control::{Control, DEFAULT_TIMEOUT, LocalRpc, Rpc, call_local};
-use daemon::Address;
 use pki::{Credential, Token};
+use platform::Address;
 use proto::limits::NAME_MAX;
 use serde_json::{Value, json};
 use std::net::{IpAddr, SocketAddr};
@@ -296,7 +296,7 @@ impl Host {
         {
             return Err(already_a_member(format!("its name there is {old}")));
         }
-        let name = node_name.or(configured).or_else(daemon::host_name).unwrap_or_default();
+        let name = node_name.or(configured).or_else(platform::host_name).unwrap_or_default();
         let name = self::name(&name)
             .map_err(|_| CliError::usage("the host name is not a valid name", "add --node-name"))?;
         Ok(Host {

@@ -1,8 +1,8 @@
 //! The configuration file, state directory and systemd service of each daemon on this host.
 
 use crate::error::{CliError, Result, exit};
-use daemon::files;
 use pki::Credential;
+use platform::files;
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! The checks of addresses that precede any change to the host.
 
 use crate::error::{CliError, Result, exit};
-use daemon::Address;
+use platform::Address;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::time::Duration;

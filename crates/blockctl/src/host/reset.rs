@@ -39,7 +39,7 @@ impl Reset {
         if !self.force {
             check_removed(&metad, &blockd).await?;
         }
-        let name = blockd.setting("name").or_else(daemon::host_name).unwrap_or_default();
+        let name = blockd.setting("name").or_else(platform::host_name).unwrap_or_default();
         if let Some(preview) =
             context.confirm(&format!("delete the configuration, keys and state of {name}"), &name)?
         {

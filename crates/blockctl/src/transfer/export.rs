@@ -20,16 +20,16 @@ use nbd::wire::{allocation, changed};
 use proto::limits::BLOCK;
 use proto::text::format_size;
 use serde_json::json;
+use snapshot_stream::{Begin, End, Item, Reader, ResumePoint, SnapshotRef, Writer};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use stream::{Begin, End, Item, Reader, ResumePoint, SnapshotRef, Writer};
 
 /// The size of one NBD read, which equals the largest payload of a frame.
-const READ_BYTES: u64 = stream::PAYLOAD_MAX as u64;
+const READ_BYTES: u64 = snapshot_stream::PAYLOAD_MAX as u64;
 /// The number of reads in flight.
 const QUEUE_DEPTH: usize = 8;
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
@@ -99,7 +99,7 @@ fn stream_header(
         created_ms: snapshot.created_ms,
     };
     Ok(Begin {
-        format: stream::FORMAT,
+        format: snapshot_stream::FORMAT,
         requires: Vec::new(),
         cluster: cluster.call(v1::StatusRequest {}, Rpc::status)?.name,
         volume: name.volume,
@@ -400,7 +400,7 @@ mod tests {
     fn a_resumed_export_equals_an_uninterrupted_one() {
         let point = SnapshotRef { name: "s".into(), id: "0".repeat(32), created_ms: 1 };
         let header = Begin {
-            format: stream::FORMAT,
+            format: snapshot_stream::FORMAT,
             requires: vec![],
             cluster: "lab".into(),
             volume: "v".into(),

@@ -23,9 +23,9 @@ use nbd::client::Command;
 use proto::limits::BLOCK;
 use proto::text::format_size;
 use serde_json::json;
+use snapshot_stream::{Begin, Item, SnapshotRef};
 use std::path::Path;
 use std::time::{Duration, Instant};
-use stream::{Begin, Item, SnapshotRef};
 
 /// The number of writes in flight.
 pub const QUEUE_DEPTH: usize = 16;

@@ -5,10 +5,10 @@
 
 use super::{Ranges, interrupt, parse_snapshot_id};
 use crate::error::{CliError, Result, exit};
+use snapshot_stream::{Begin, Item, Reader, StreamError};
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::path::Path;
-use stream::{Begin, Item, Reader, StreamError};
 
 const BUFFER_BYTES: usize = 1 << 20;
 
@@ -89,13 +89,13 @@ fn spool(input: &mut dyn Read) -> Result<File> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use snapshot_stream::{SnapshotRef, Writer};
     use std::io::Write;
-    use stream::{SnapshotRef, Writer};
 
     fn sample() -> Vec<u8> {
         let point = |n: u8| SnapshotRef { name: "s".into(), id: format!("{n:032x}"), created_ms: 1 };
         let begin = Begin {
-            format: stream::FORMAT,
+            format: snapshot_stream::FORMAT,
             requires: vec![],
             cluster: "lab".into(),
             volume: "v".into(),

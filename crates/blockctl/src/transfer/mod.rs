@@ -3,7 +3,7 @@
 //!
 //! These commands look up snapshots in metad and transfer their data through one node's NBD socket. They find
 //! changed ranges with the NBD metadata context `blockd:changed:SNAPSHOT`. The stream format is implemented by
-//! the `stream` crate and described in `docs/internals/stream-format.md`.
+//! the `snapshot-stream` crate and described in `docs/internals/stream-format.md`.
 //!
 //! The NBD client blocks, so this module is synchronous and runs each control-plane request to completion.
 //!

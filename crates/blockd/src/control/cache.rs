@@ -4,9 +4,9 @@ use super::ToShard;
 use crate::shard::group::Group;
 use api::v1;
 use cache::Limits;
+use cache::redis::Redis;
 use proto::Span;
 use proto::text::format_size;
-use rediscache::Redis;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ fn start_redis(settings: &v1::CacheSettings) -> Option<Redis> {
     if settings.max_bytes == 0 || settings.redis_hosts.is_empty() {
         return None;
     }
-    let started = Redis::start(&rediscache::Settings {
+    let started = Redis::start(&cache::redis::Settings {
         hosts: settings.redis_hosts.clone(),
         password: settings.redis_password.clone(),
         key: settings.redis_key[..].try_into().ok()?,

@@ -10,8 +10,8 @@ use crate::state_dir::StateDir;
 use anyhow::{Context, bail};
 use api::enroll::{CREDENTIAL_FILE, KEY_FILE, RENEW_INTERVAL, UNREACHABLE};
 use api::v1::{Certificates, EnrollRequest, RegisterRequest, RenewRequest};
-use daemon::OptionalPort;
 use pki::{Credential, Key, Tls, Token};
+use platform::OptionalPort;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 

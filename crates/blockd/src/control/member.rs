@@ -310,7 +310,7 @@ impl Member {
         match proto::compat::decode::<WatchUpdate>(bytes) {
             Ok(update) => {
                 if let WatchUpdate::Nodes(nodes) = &update {
-                    daemon::logging::set_node_names(
+                    platform::logging::set_node_names(
                         nodes.iter().map(|n| (n.node.to_string(), n.name.clone())),
                     );
                     locked(&self.snapshot).nodes.clone_from(nodes);

@@ -140,7 +140,7 @@ impl MetadClient {
     /// Adds the addresses that the address file currently lists.
     fn reload(&self) {
         let Some(text) = self.file.as_ref().and_then(|f| std::fs::read_to_string(f).ok()) else { return };
-        let lines = text.split_whitespace().filter(|l| daemon::config::is_endpoint(l)).map(String::from);
+        let lines = text.split_whitespace().filter(|l| platform::config::is_endpoint(l)).map(String::from);
         self.add_addresses(lines);
     }
 
@@ -270,7 +270,7 @@ impl MetadClient {
         let bytes = postcard::to_stdvec(request).expect("encoding to a vector cannot fail");
         let response = self
             .with_leader(Duration::from_nanos(request.timeout().0), |c| {
-                let (request, wall_ms) = (bytes.clone(), daemon::wall_ms());
+                let (request, wall_ms) = (bytes.clone(), platform::wall_ms());
                 async move { node_service(c).call(NodeRequest { request, wall_ms }).await }
             })
             .await;

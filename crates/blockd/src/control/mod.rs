@@ -198,14 +198,14 @@ pub enum ToShard {
         /// The settings.
         settings: node::CacheSettings,
         /// The client for the shared cache, if there is one.
-        redis: Option<Arc<rediscache::Redis>>,
+        redis: Option<Arc<::cache::redis::Redis>>,
     },
     /// A lookup in the shared cache has ended.
     SharedCacheValues {
         /// The token of the lookup.
         token: u64,
         /// The authentic values.
-        values: rediscache::Values,
+        values: ::cache::redis::Values,
     },
     /// Stop reporting a drive that failed to mount, because it was removed from the cluster.
     ForgetDrive(DriveId),

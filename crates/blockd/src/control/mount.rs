@@ -320,7 +320,7 @@ fn mount(
     drop(claim);
     register(member, &mut slices, pool)?;
     // Nothing may fail once the first slice is with its shard.
-    let mount_ids: io::Result<Vec<u64>> = slices.iter().map(|_| daemon::random_u64()).collect();
+    let mount_ids: io::Result<Vec<u64>> = slices.iter().map(|_| platform::random_u64()).collect();
     let mount_ids = mount_ids.map_err(|source| MountError::Io { path: path.into(), source })?;
     let (result_tx, result_rx) = mpsc::channel();
     for ((drive, _), mount_id) in slices.into_iter().zip(mount_ids.into_iter().map(MountId)) {

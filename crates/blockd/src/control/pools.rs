@@ -31,7 +31,7 @@ pub(super) fn registration(
         capacity,
         path: path.display().to_string(),
         pool: state.pool(drive)?,
-        media: blockdev::media::detect(path).unwrap_or_default().into(),
+        media: platform::devices::media::detect(path).unwrap_or_default().into(),
     })
 }
 

@@ -12,7 +12,7 @@ use crate::export::vhost_user;
 use crate::shard::count::Policy;
 use crate::{monitoring, sys};
 use api::v1::blockd_devices_server::BlockdDevicesServer;
-use daemon::logging::FilterHandle;
+use platform::logging::FilterHandle;
 use std::future::Future;
 use std::io;
 use std::net::TcpListener;
@@ -141,7 +141,7 @@ async fn signals(member: Arc<Member>, log: FilterHandle, config: PathBuf) {
         }
         stopping = true;
         tracing::info!("shutting down: draining sessions, flushing drives and returning leases");
-        daemon::notify_stopping();
+        platform::notify_stopping();
         member.shards().broadcast(|| ToShard::Stop);
         tokio::spawn(async {
             tokio::time::sleep(SHUTDOWN_TIMEOUT).await;

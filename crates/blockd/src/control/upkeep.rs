@@ -21,10 +21,10 @@ pub fn spawn(member: &Arc<Member>, shard_policy: Policy) {
 
 /// Feeds the watchdog after each round trip through the shards' event loops, so that a hang of any thread stops it.
 async fn feed_watchdog(member: Arc<Member>) {
-    let Some(interval) = daemon::watchdog_interval() else { return };
+    let Some(interval) = platform::watchdog_interval() else { return };
     loop {
         if member.shard_status().await.is_some() {
-            daemon::notify_alive();
+            platform::notify_alive();
         }
         tokio::time::sleep(interval).await;
     }

@@ -9,7 +9,7 @@ pub mod claims;
 pub mod scan;
 pub mod slices;
 
-pub use blockdev::signature;
+pub use platform::devices::signature;
 
 use crate::sys;
 use proto::DriveId;
@@ -130,7 +130,7 @@ pub fn open(path: &Path, access: Access, wait: Duration) -> Result<Drive, Device
             Err(e) => return Err(failed(e)),
         }
     };
-    if kind.is_file() && locked && !daemon::files::lock(&file, wait).map_err(failed)? {
+    if kind.is_file() && locked && !platform::files::lock(&file, wait).map_err(failed)? {
         return Err(in_use());
     }
     let meta = file.metadata().map_err(failed)?;

@@ -75,7 +75,7 @@ fn median_latency(path: &Path) -> anyhow::Result<Duration> {
     let (blocks, file) = (drive.size / BLOCK as u64, std::fs::File::from(drive.fd));
     let (mut buffer, mut latencies) = (PageBuf::zeroed(1), Vec::new());
     while latencies.len() < READS && latencies.iter().sum::<Duration>() < READING_TIME {
-        let (offset, start) = (daemon::random_u64()? % blocks.max(1) * BLOCK as u64, Instant::now());
+        let (offset, start) = (platform::random_u64()? % blocks.max(1) * BLOCK as u64, Instant::now());
         let read = file.read_exact_at(buffer.bytes_mut(), offset);
         read.map_err(|error| anyhow::anyhow!("cannot read at byte {offset}: {error}"))?;
         latencies.push(start.elapsed());

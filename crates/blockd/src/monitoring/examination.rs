@@ -67,7 +67,7 @@ impl Examiner {
         );
         let mut result = NodeExamination { order: order.id, links, drives, ..NodeExamination::default() };
         if request.logs {
-            result.log = daemon::logging::recent();
+            result.log = platform::logging::recent();
         }
         let Some(status) = status else {
             result.problems.push(health::SHARD_UNRESPONSIVE.into());
@@ -112,7 +112,7 @@ impl Examiner {
 }
 
 async fn resolve(address: &str, deadline: Instant) -> Result<SocketAddr, String> {
-    let name: daemon::Address = address.parse()?;
+    let name: platform::Address = address.parse()?;
     match timeout_at(deadline, tokio::task::spawn_blocking(move || name.resolve())).await {
         Ok(Ok(result)) => result.map_err(|error| error.to_string()),
         _ => Err(format!("cannot resolve {address}: the name server does not respond")),

@@ -11,8 +11,8 @@ use api::telemetry::LATENCY_BOUNDS_US;
 use api::v1::{CacheStats, DeviceHealth};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use daemon::metrics::Value::{Counter, FloatCounter, FloatGauge, Gauge};
-use daemon::metrics::{Labels, Page, Value};
+use platform::metrics::Value::{Counter, FloatCounter, FloatGauge, Gauge};
+use platform::metrics::{Labels, Page, Value};
 use proto::control::SessionStatus;
 use proto::{DriveId, NodeId};
 use std::collections::BTreeSet;
@@ -27,7 +27,7 @@ pub async fn respond(member: &Arc<Member>) -> Response {
     // With many volumes the page has megabytes, and the control thread's heartbeats must not wait for it.
     let member = member.clone();
     match tokio::task::spawn_blocking(move || page(&member, &status)).await {
-        Ok(page) => (daemon::metrics::CONTENT_TYPE, page).into_response(),
+        Ok(page) => (platform::metrics::CONTENT_TYPE, page).into_response(),
         Err(_) => StatusCode::SERVICE_UNAVAILABLE.into_response(),
     }
 }
@@ -412,7 +412,7 @@ mod tests {
     fn the_page_and_the_reference_have_the_same_metrics() {
         let reference = include_str!("../../../../docs/reference/metrics.md");
         let page = full_page();
-        assert_eq!(daemon::metrics::undocumented(&page, reference), [""; 0]);
+        assert_eq!(platform::metrics::undocumented(&page, reference), [""; 0]);
         let is_ours =
             |section: &&str| section.starts_with("blockd\n") || section.starts_with("Every daemon\n");
         let rows = reference.split("\n## ").filter(is_ours).flat_map(str::lines);

@@ -40,7 +40,7 @@ pub async fn run(member: Arc<Member>, windows: Arc<Mutex<Windows>>, metrics_addr
         let mut report = measure(&member, &windows, &status, &snapshot, &mut previous);
         report.metrics_address.clone_from(&metrics_address);
         report.space = space.unsent(&member, &snapshot, status.now).await;
-        report.wall_ms = daemon::wall_ms();
+        report.wall_ms = platform::wall_ms();
         if let Some(response) = member.metad.report(report).await {
             space.is_delivered = !response.needs_space;
             if let Some(settings) = response.cache.filter(|new| cache_settings.as_ref() != Some(new)) {
@@ -67,7 +67,7 @@ fn measure(
     snapshot: &ClusterSnapshot,
     previous: &mut Option<Previous>,
 ) -> NodeReport {
-    let cpu = daemon::process::cpu_time();
+    let cpu = platform::process::cpu_time();
     let shard_cpu = status.shards.iter().map(|shard| shard.cpu).collect();
     let current = Previous { at: status.now, cpu, shard_cpu, peers: status.peers.clone() };
     // The first report has no period, and therefore no rates.
@@ -100,7 +100,7 @@ fn measure(
         links: snapshot.nodes.iter().map(|n| n.node).filter(|node| *node != member.node).map(link).collect(),
         certificate_expires_ms: member.metad.tls().credential().certificate().expires_ms(),
         cpu_cores: per_second(cpu.saturating_sub(previous.cpu).as_secs_f64()),
-        memory_bytes: daemon::process::Usage::now().map_or(0, |usage| usage.resident_bytes),
+        memory_bytes: platform::process::Usage::now().map_or(0, |usage| usage.resident_bytes),
         cache: Some(status.cache),
         shards: status.shards.iter().zip(&previous.shard_cpu).map(shard).collect(),
         shards_after_restart: snapshot.shards_after_restart.into(),
@@ -158,7 +158,7 @@ pub async fn follow_drive_health(member: Arc<Member>, file: PathBuf) {
     let mut logged = String::new();
     loop {
         let path = file.clone();
-        let read = move || crate::smart::current_health(&path, daemon::wall_ms());
+        let read = move || crate::smart::current_health(&path, platform::wall_ms());
         let health = tokio::task::spawn_blocking(read).await.unwrap_or_else(|error| Err(error.into()));
         let problem = health.as_ref().err().map(ToString::to_string).unwrap_or_default();
         if !problem.is_empty() && problem != logged {

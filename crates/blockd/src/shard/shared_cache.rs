@@ -3,7 +3,7 @@
 use super::mailbox::Sender;
 use crate::control::ToShard;
 use api::v1;
-use rediscache::Redis;
+use cache::redis::Redis;
 use std::sync::Arc;
 
 #[derive(Default)]

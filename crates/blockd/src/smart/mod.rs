@@ -60,7 +60,7 @@ impl Record {
 type Records = BTreeMap<String, Record>;
 
 fn load(file: &Path) -> io::Result<Records> {
-    let text = daemon::files::read_optional(file)?;
+    let text = platform::files::read_optional(file)?;
     Ok(text.map(|text| serde_json::from_str(&text)).transpose()?.unwrap_or_default())
 }
 
@@ -123,7 +123,7 @@ pub fn collect(state_dir: &Path, file: &Path, disks: &Disks) -> anyhow::Result<V
         let mut record = previous.remove(&drive.to_string());
         lines.push(match &readings[&disk] {
             Ok(reading) => {
-                record = Some(reading.clone().after(record.as_ref(), daemon::wall_ms()));
+                record = Some(reading.clone().after(record.as_ref(), platform::wall_ms()));
                 format!("drive {drive}: read {} ({})", disk.display(), reading.model)
             }
             Err(reason) => format!("drive {drive}: no data from {}: {reason}", disk.display()),
@@ -140,7 +140,7 @@ fn store(file: &Path, records: &Records) -> io::Result<()> {
     let (directory, name) =
         file.parent().zip(name).ok_or_else(|| io::Error::other("not the path of a file"))?;
     std::fs::create_dir_all(directory)?;
-    daemon::files::replace(directory, name, serde_json::to_string_pretty(records)? + "\n")
+    platform::files::replace(directory, name, serde_json::to_string_pretty(records)? + "\n")
 }
 
 #[cfg(test)]

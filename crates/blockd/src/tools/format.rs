@@ -145,7 +145,7 @@ pub(crate) fn prepare(path: &Path, options: &FormatOptions) -> Result<(File, u64
 pub fn format(path: &Path, options: &FormatOptions) -> Result<Formatted, FormatError> {
     let failed = |source| FormatError::Io { path: path.into(), source };
     let (file, size, layout) = prepare(path, options)?;
-    let (random, slices) = (daemon::random_u64().map_err(failed)?, options.slices);
+    let (random, slices) = (platform::random_u64().map_err(failed)?, options.slices);
     let id = if slices == 1 { DriveId(random) } else { DriveId::for_sliced(random) };
     let params =
         FormatParams { size, cluster: options.cluster, node: options.node, drive: id, journal: None };

@@ -37,7 +37,7 @@ fn start_daemon(
     let ((event_tx, events), (echo, _)) = (mpsc::channel(), mpsc::channel());
     let (config, path) = (config.clone(), config.state_dir.join("../blockd.toml"));
     let thread = std::thread::spawn(move || {
-        let log = daemon::logging::start("warn", LogFormat::Logfmt);
+        let log = platform::logging::start("warn", LogFormat::Logfmt);
         startup::run(&config, path, log, |params| {
             assert_eq!((params.node, params.cluster.0, params.process.0), (NodeId(5), CLUSTER, 1));
             let mut fake = FakeNode::new(echo.clone(), event_tx.clone());

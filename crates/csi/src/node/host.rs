@@ -8,7 +8,7 @@ use super::mounts::{self, Mount};
 use crate::access::{Access, FileSystem, MountOptions};
 use crate::{Result, credential, names, required, signed, v1};
 use anyhow::Context;
-use mapper::host::{Client, Device, ErrorKind, MapRequest, State};
+use kernel_devices::host::{Client, Device, ErrorKind, MapRequest, State};
 use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -388,7 +388,7 @@ fn absolute<'a>(field: &str, path: &'a str) -> Result<&'a Path> {
     path.ok_or_else(|| Status::invalid_argument(format!("{field} must be an absolute path")))
 }
 
-fn status(error: mapper::host::Error) -> Status {
+fn status(error: kernel_devices::host::Error) -> Status {
     match error.kind {
         ErrorKind::NotPublished | ErrorKind::InUse | ErrorKind::Fenced => {
             Status::failed_precondition(error.message)

@@ -3,7 +3,7 @@
 use crate::requests::Call;
 use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Json, Run, eventually, prerequisites, wait_until};
-use mapper::host::Client;
+use kernel_devices::host::Client;
 use std::fs::{self, File};
 use std::io::Write;
 use std::net::TcpStream;
@@ -225,13 +225,13 @@ impl<'a> Worker<'a> {
         self.mapping_service.restart()
     }
 
-    pub fn device(&self, volume: &str) -> Result<mapper::host::Device> {
+    pub fn device(&self, volume: &str) -> Result<kernel_devices::host::Device> {
         self.mapper.get(volume)?.with_context(|| format!("{volume} is not mapped on {}", self.name))
     }
 
     pub fn wait_until_fenced(&self, volume: &str) -> Result<()> {
         wait_until("the device to be fenced", 60, || {
-            Ok(self.device(volume)?.state == mapper::host::State::Fenced)
+            Ok(self.device(volume)?.state == kernel_devices::host::State::Fenced)
         })
     }
 

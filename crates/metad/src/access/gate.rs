@@ -1,7 +1,7 @@
 //! Decides whether a request may reach its service, and makes its caller known to the handler.
 //!
 //! The decision depends only on the client's certificate or token and on the request's path, and is made before the
-//! body is read. [`roles::table`] has the rules. The leader's service checks the objects that a request names.
+//! body is read. [`tenancy::roles::table`] has the rules. The leader's service checks the objects that a request names.
 
 use super::refuse;
 use super::roster::{Roster, Standing};
@@ -18,9 +18,9 @@ use meta::access::AccessRefusal;
 use meta::{AdminRequest, Caller};
 use pki::{Certificate, Subject};
 use proto::{NodeId, exit};
-use roles::Principal;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
+use tenancy::roles::Principal;
 use tonic::Status;
 use tower::ServiceExt;
 
@@ -64,8 +64,9 @@ tokio::task_local! {
 impl Origin {
     /// Returns an anonymous origin.
     fn new(request: &Request, address: String) -> Origin {
-        let (caller, action) = (audit::ANONYMOUS.into(), roles::grpc_action(request.uri().path()).into());
-        let entry = audit::Entry { caller, address, action, ..Default::default() };
+        let (caller, action) =
+            (tenancy::audit::ANONYMOUS.into(), tenancy::roles::grpc_action(request.uri().path()).into());
+        let entry = tenancy::audit::Entry { caller, address, action, ..Default::default() };
         Origin {
             caller: Caller { principal: Principal::Anonymous, entry },
             peer: None,
@@ -77,7 +78,7 @@ impl Origin {
     fn act_for(&mut self, account: &str, host: &str, roster: &Roster) -> Result<(), Status> {
         self.caller.entry.caller = format!("{account}@{host}");
         if let Some(name) = account.strip_prefix(TOKEN_PREFIX) {
-            let token = roster.web.tokens.get(name).filter(|token| token.is_current(daemon::wall_ms()));
+            let token = roster.web.tokens.get(name).filter(|token| token.is_current(platform::wall_ms()));
             let text = ["the token is not valid", "it is unknown, revoked or expired", "blockctl token list"];
             let token = token.ok_or_else(|| refuse(2102, exit::PERMISSION, text))?;
             self.caller.principal = Principal::Holder(token.rights.clone());
@@ -87,12 +88,12 @@ impl Origin {
 
     /// Fails unless the table allows the call.
     fn authorize(&self) -> Result<(), Status> {
-        let Caller { principal, entry: audit::Entry { caller, action, .. } } = &self.caller;
+        let Caller { principal, entry: tenancy::audit::Entry { caller, action, .. } } = &self.caller;
         match principal {
             _ if principal.may(action) => Ok(()),
             Principal::Anonymous => Err(anonymous()),
             // This is also what a client of a later release expects from a call that is too new.
-            _ if !roles::table::lists(action) => {
+            _ if !tenancy::roles::table::lists(action) => {
                 Err(Status::unimplemented(format!("unknown call {action:.80}")))
             }
             Principal::Holder(rights) => {
@@ -115,16 +116,16 @@ impl Origin {
             Err(status) => Ok(status.into_http()),
         };
         let (result, detail) = match Status::from_header_map(response.headers()) {
-            Some(status) if is_denial(&status) => (audit::DENIED.into(), status.message().into()),
+            Some(status) if is_denial(&status) => (tenancy::audit::DENIED.into(), status.message().into()),
             // These calls change nothing, but return keys.
             None if matches!(&*self.caller.entry.action, "Backup" | "ExportKeys") => {
-                (audit::OK.into(), String::new())
+                (tenancy::audit::OK.into(), String::new())
             }
             _ => return response,
         };
         if let Some(recorder) = recorder {
             let object = self.object.get().cloned().unwrap_or_default();
-            recorder.record(audit::Entry { object, detail, result, ..self.caller.entry });
+            recorder.record(tenancy::audit::Entry { object, detail, result, ..self.caller.entry });
         }
         response
     }
@@ -271,7 +272,7 @@ impl Gate {
     /// Replaces the anonymous caller in `origin` by the holder of the certificate, or by the account for which another
     /// metad has forwarded the request.
     fn authenticate(&self, request: &Request, origin: &mut Origin) -> Result<(), Status> {
-        let (path, action) = (request.uri().path(), roles::grpc_action(request.uri().path()));
+        let (path, action) = (request.uri().path(), tenancy::roles::grpc_action(request.uri().path()));
         let Some(peer) = origin.peer.clone().filter(|_| !Principal::Anonymous.may(action)) else {
             return Ok(());
         };

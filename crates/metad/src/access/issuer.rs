@@ -10,10 +10,10 @@ use crate::rpc::node::shutting_down;
 use crate::rpc::{dry_run, internal};
 use api::v1::enrollment_service_server::EnrollmentService;
 use api::v1::{self, Certificates};
-use daemon::wall_ms;
 use meta::access::{AccessOp, Applicant, Enrolled, RotationStep, User};
 use meta::{AdminRefusal, AdminRequest, AdminResponse};
 use pki::{Authority, Certificate, Secret, Subject, Token};
+use platform::wall_ms;
 use proto::{ClusterId, NodeId, ProcessNumber};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -133,7 +133,7 @@ impl Issuer {
     pub async fn create_user(&self, request: v1::CreateUserRequest) -> Result<Certificates, Status> {
         let v1::CreateUserRequest { name, role, public_key, ttl_ms, replace, request_id } = request;
         meta::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
-        let role = role.parse::<roles::Rights>().map_err(Status::invalid_argument)?.into();
+        let role = role.parse::<tenancy::roles::Rights>().map_err(Status::invalid_argument)?.into();
         let expires_ms = wall_ms() + ttl_ms.min(TTL_MAX_MS);
         let expires = SystemTime::UNIX_EPOCH + Duration::from_millis(expires_ms);
         let roster = self.roster().await?;
@@ -210,7 +210,7 @@ fn is_due(expires: SystemTime, now: SystemTime, lifetime: Duration, steady: bool
 
 fn applicant(request: &v1::EnrollRequest) -> Result<Applicant, Status> {
     let v1::EnrollRequest { name, address, zone, .. } = request.clone();
-    if !daemon::config::is_endpoint(&address) {
+    if !platform::config::is_endpoint(&address) {
         return Err(Status::invalid_argument(format!("the address \"{address}\" is not host:port")));
     }
     let id = Some(request.id).filter(|id| *id != 0);
@@ -266,7 +266,7 @@ impl EnrollmentService for Issuer {
         let hosts = normalize(&request.hosts);
         if let Subject::Metad(id) = peer.subject {
             let moved = roster.access.metads().get(&id).is_some_and(|row| row.address != request.address);
-            if moved && daemon::config::is_endpoint(&request.address) {
+            if moved && platform::config::is_endpoint(&request.address) {
                 self.apply(&[], AccessOp::MetadMove { id, address: request.address }).await?;
             }
         }

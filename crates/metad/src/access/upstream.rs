@@ -66,7 +66,7 @@ pub struct Upstream {
 /// Records the voters in the state directory `dir`.
 pub fn store_voters(dir: &Path, voters: &[MetadMember]) -> io::Result<()> {
     let text: String = voters.iter().map(|voter| format!("{} {}\n", voter.id, voter.address)).collect();
-    daemon::files::replace(dir, VOTERS_FILE, &text)
+    platform::files::replace(dir, VOTERS_FILE, &text)
 }
 
 /// Issues the credential of metad `id`, whose own state holds the authority.
@@ -94,7 +94,7 @@ impl Upstream {
         dir: &Path,
         own: Advertised,
     ) -> io::Result<Upstream> {
-        let text = daemon::files::read_optional(&dir.join(VOTERS_FILE))?.unwrap_or_default();
+        let text = platform::files::read_optional(&dir.join(VOTERS_FILE))?.unwrap_or_default();
         let lines = text.lines().filter_map(|line| line.split_once(' '));
         let voters = lines.filter_map(|(id, address)| Some((id.parse().ok()?, address.into()))).collect();
         let known = Arc::new(Mutex::new(Known { voters, ..Known::default() }));

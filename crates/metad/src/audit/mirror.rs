@@ -5,13 +5,13 @@
 
 use crate::config::Config;
 use crate::driver::Driver;
-use audit::Record;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use tenancy::audit::Record;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The number of records in each interval. By default, journald drops what exceeds 10,000 messages in 30 seconds.
@@ -45,7 +45,7 @@ impl Mirror {
     }
 
     async fn follow(self, driver: &Driver) {
-        let text = daemon::files::read_optional(&self.state_dir.join(self.cursor_file())).ok().flatten();
+        let text = platform::files::read_optional(&self.state_dir.join(self.cursor_file())).ok().flatten();
         let mut copied: u64 = text.and_then(|text| text.trim().parse().ok()).unwrap_or(0);
         let mut has_failed = false;
         loop {
@@ -77,7 +77,7 @@ impl Mirror {
                 .iter()
                 .for_each(|record| tracing::info!(target: "audit", record = record.to_json(), "audit")),
         }
-        daemon::files::replace(&self.state_dir, self.cursor_file(), format!("{last}\n"))
+        platform::files::replace(&self.state_dir, self.cursor_file(), format!("{last}\n"))
     }
 }
 
@@ -109,9 +109,9 @@ mod tests {
 
     #[test]
     fn an_interrupted_append_is_completed_without_duplicates() {
-        let (dir, mut head) = (tempfile::tempdir().unwrap(), audit::Head::default());
+        let (dir, mut head) = (tempfile::tempdir().unwrap(), tenancy::audit::Head::default());
         let path = dir.path().join("audit.jsonl");
-        let records = [(); 3].map(|()| Arc::new(head.append(audit::Entry::default())));
+        let records = [(); 3].map(|()| Arc::new(head.append(tenancy::audit::Entry::default())));
         let whole: String = records.iter().map(|record| record.to_json() + "\n").collect();
         let line = whole.len() / 3;
         for written in [0, 7, line - 1, line, line + 7, whole.len()] {

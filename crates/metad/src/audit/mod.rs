@@ -14,12 +14,12 @@ use crate::rpc::cluster::ClusterRpc;
 use crate::rpc::members::Members;
 use crate::rpc::node::shutting_down;
 use api::v1::{self, AuditRecord};
-use audit::{DENIED, Entry, Record};
 use limiter::Limiter;
 use meta::AdminRequest;
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use tenancy::audit::{DENIED, Entry, Record};
 use tokio::sync::Notify;
 use tonic::{Code, Response, Status};
 
@@ -60,7 +60,7 @@ impl Recorder {
     /// Queues an entry with the current time. A denial may only be counted.
     pub fn record(&self, entry: Entry) {
         let (entry, mut pending) =
-            (Entry { time_ms: daemon::wall_ms(), ..entry }.sanitized(), self.pending());
+            (Entry { time_ms: platform::wall_ms(), ..entry }.sanitized(), self.pending());
         let entry =
             if entry.result == DENIED { pending.limiter.admit(entry, Instant::now()) } else { Some(entry) };
         if entry.is_some() {
@@ -87,7 +87,7 @@ impl Recorder {
             let detail = format!("{} records did not fit into the queue", std::mem::take(&mut pending.lost));
             let [caller, action, result] = ["metad", "RecordAudit", "lost"].map(String::from);
             return Some(Entry {
-                time_ms: daemon::wall_ms(),
+                time_ms: platform::wall_ms(),
                 caller,
                 action,
                 detail,
@@ -111,7 +111,7 @@ async fn deliver(members: &Members) {
             let _ = tokio::time::timeout(FLUSH_INTERVAL, recorder.wake.notified()).await;
             continue;
         };
-        let request_id = daemon::random_u128().map(|id| id.to_be_bytes().to_vec()).unwrap_or_default();
+        let request_id = platform::random_u128().map(|id| id.to_be_bytes().to_vec()).unwrap_or_default();
         let request = v1::RecordAuditRequest { record: Some(entry.into()), request_id };
         while let Err(status) = members.upstream.record_audit(&request).await {
             // Any other refusal is permanent. The usual one is that the cluster is still at feature level 1.

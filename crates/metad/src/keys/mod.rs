@@ -62,7 +62,7 @@ impl KeyFile {
             (None, Some(_)) => tracing::info!("the keys of encrypted volumes are available again"),
             _ => {}
         }
-        findings.failure = failure.map(|error| (error.clone(), since.unwrap_or_else(daemon::wall_ms)));
+        findings.failure = failure.map(|error| (error.clone(), since.unwrap_or_else(platform::wall_ms)));
     }
 
     /// Checks the file and its key service. Without `samples`, a metad need not have a file at all.

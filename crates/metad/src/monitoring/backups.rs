@@ -11,7 +11,7 @@ use tonic::Status;
 impl Observer {
     /// Returns the warnings about backups, drills, standbys and tiers.
     pub(super) async fn backup_checks(&self, members: &Members) -> Result<Vec<v1::HealthCheck>, Status> {
-        let (backups, space, now_ms) = (self.backups.clone(), self.space(), daemon::wall_ms());
+        let (backups, space, now_ms) = (self.backups.clone(), self.space(), platform::wall_ms());
         let tiers = members.driver.read(move |state| {
             let mut backups = locked(&backups);
             let list =

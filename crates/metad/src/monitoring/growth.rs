@@ -54,7 +54,7 @@ fn candidates(state: &MetaState, space: &super::Space) -> Vec<Candidate> {
 /// Returns the bytes that the volume's current contents occupy.
 async fn measure(members: &Members, name: &str) -> Option<u64> {
     let request =
-        AdminRequest::VolumeSpace { name: name.into(), request: RequestId(daemon::random_u128().ok()?) };
+        AdminRequest::VolumeSpace { name: name.into(), request: RequestId(platform::random_u128().ok()?) };
     for _ in 0..POLLS_MAX {
         match members.driver.handle_admin_request(None, None, request.clone()).await.ok()?? {
             Ok(AdminResponse::Space(space)) if space.finished => return Some(space.head.referenced),

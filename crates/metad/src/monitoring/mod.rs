@@ -1,4 +1,4 @@
-//! metad's share of monitoring. The crates `monitor` and `dashboard` contain the logic.
+//! metad's share of monitoring. The crate `web` contains the logic.
 //!
 //! - [`Observer`] is the leader's part. It receives the nodes' reports, and takes the samples.
 //! - `backups` evaluates the records of the backup daemons.
@@ -6,23 +6,23 @@
 //! - [`growth`] enlarges volumes that fill up.
 //! - [`settings`] manages the API tokens and the webhook.
 //! - `space` estimates the space of volumes and pools from the reports.
-//! - [`web`] is the thread that every metad runs for the history, the webhook and the dashboard.
+//! - [`http`] is the thread that every metad runs for the history, the webhook and the dashboard.
 
 mod backups;
 pub mod examinations;
 pub mod growth;
+pub mod http;
 mod sample;
 pub mod settings;
 mod space;
-pub mod web;
 
 use api::v1::{NodeReport, ReportResponse};
 use examinations::Examinations;
-use monitor::Telemetry;
 use proto::NodeId;
 pub use space::Space;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
+use web::monitor::Telemetry;
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -48,7 +48,7 @@ pub struct Observer {
 impl Observer {
     /// Stores a node's report.
     pub fn record(&self, node: NodeId, report: NodeReport) -> ReportResponse {
-        locked(&self.telemetry).record(node.0, report, Instant::now(), daemon::wall_ms())
+        locked(&self.telemetry).record(node.0, report, Instant::now(), platform::wall_ms())
     }
 
     /// Returns the nodes' current reports about the space in use.

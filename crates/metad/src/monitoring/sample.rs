@@ -6,14 +6,14 @@ use crate::rpc::internal;
 use crate::rpc::members::Members;
 use crate::rpc::node::shutting_down;
 use api::v1::{ClusterSample, ClusterStatus};
-use daemon::wall_ms;
 use meta::event::EventKind;
 use meta::pools::PoolRequest;
 use meta::view::ClusterView;
 use meta::{AdminRequest, AdminResponse};
-use monitor::capacity::{self, Totals};
+use platform::wall_ms;
 use std::time::{Duration, Instant};
 use tonic::Status;
+use web::monitor::capacity::{self, Totals};
 
 /// All metads and clients share a sample for this long, unless the metadata changes.
 const SHARED_FOR: Duration = Duration::from_secs(1);
@@ -103,7 +103,7 @@ impl Observer {
 
     /// Also returns the CPU time that the process has used meanwhile. The elapsed time would be mostly waiting.
     async fn take_sample(&self, members: &Members) -> Result<(ClusterSample, Duration), Status> {
-        let cpu_before = daemon::process::cpu_time();
+        let cpu_before = platform::process::cpu_time();
         let (AdminResponse::Cluster(view), AdminResponse::Nodes(nodes), AdminResponse::Drives(drives)) = (
             ask(members, AdminRequest::ClusterStatus).await?,
             ask(members, AdminRequest::NodeList).await?,
@@ -152,6 +152,6 @@ impl Observer {
             records,
             ..locked(&self.telemetry).sample(nodes, drives, Instant::now())
         };
-        Ok((sample, daemon::process::cpu_time().saturating_sub(cpu_before)))
+        Ok((sample, platform::process::cpu_time().saturating_sub(cpu_before)))
     }
 }

@@ -6,13 +6,13 @@ use crate::access::roster::Roster;
 use crate::rpc::members::Members;
 use crate::rpc::{dry_run, internal};
 use api::v1;
-use daemon::wall_ms;
 use meta::access::AccessOp;
 use meta::access::web::{ApiToken, WebOp, WebhookUrl};
-use monitor::webhook;
+use platform::wall_ms;
 use proto::exit;
-use roles::{Rights, Role};
+use tenancy::roles::{Rights, Role};
 use tonic::Status;
+use web::monitor::webhook;
 
 fn convert((name, token): (&String, &ApiToken)) -> v1::ApiToken {
     let ApiToken { ref rights, created_ms, expires_ms, .. } = *token;
@@ -66,7 +66,7 @@ pub async fn show_webhook(members: &Members, test: bool) -> Result<v1::Webhook, 
         let status = members.observer.sample(members).await?.status.unwrap_or_default();
         let (url, message) =
             (url.clone(), webhook::test_message(&status.name, &members.host_name(), &status.checks));
-        let post = move || daemon::priority::at_normal_priority(|| webhook::post(&url, &message));
+        let post = move || platform::priority::at_normal_priority(|| webhook::post(&url, &message));
         let result = tokio::task::spawn_blocking(post).await.map_err(internal)?;
         *locked(&members.observer.webhook_error) = result.clone().err().unwrap_or_default();
         result.map_err(|cause| {

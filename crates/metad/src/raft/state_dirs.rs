@@ -23,7 +23,7 @@ impl StateDirs {
 
     /// Measures this metad's own file system.
     pub fn own(&self) -> Option<FileSystemSpace> {
-        daemon::files::space(&self.own).map(|(free, total)| FileSystemSpace { free, total })
+        platform::files::space(&self.own).map(|(free, total)| FileSystemSpace { free, total })
     }
 
     /// Returns the latest report of a peer.

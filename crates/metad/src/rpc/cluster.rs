@@ -19,7 +19,6 @@ use crate::driver::Driver;
 use crate::monitoring::settings;
 use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, Done, ErrorDetail};
-use daemon::wall_ms;
 use meta::access::AccessOp;
 use meta::access::web::WebOp;
 use meta::admin::ShrinkOptions;
@@ -27,6 +26,7 @@ use meta::catalog::{CatalogRequest, Owner};
 use meta::provisioning::Action;
 use meta::view::StopImpactView;
 use meta::{AdminRefusal, AdminRequest, AdminResponse, Class, ClassChange};
+use platform::wall_ms;
 use proto::{BranchId, ChunkIndex, DriveId, JobId, NodeId, exit};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -229,7 +229,7 @@ impl ClusterService for ClusterRpc {
     async fn backup(&self, request: Request<v1::BackupRequest>) -> RpcResult<PartStream> {
         if !request.into_inner().allow_stale {
             self.leadership.confirm().await?;
-        } else if gate::principal() != roles::Principal::Root {
+        } else if gate::principal() != tenancy::roles::Principal::Root {
             // An outdated state may still list a deleted user, and the backup contains the authority's key.
             return Err(gate::forbidden(
                 &gate::peer()?.subject,
@@ -340,7 +340,7 @@ impl ClusterService for ClusterRpc {
         // A node that counts as down may only be cut off from its peers, and can then explain why.
         let nodes = Vec::from_iter(self.driver.roster().nodes.keys().copied());
         let (id, examinations) =
-            (daemon::random_u64().map_err(super::internal)?, &self.members.observer.examinations);
+            (platform::random_u64().map_err(super::internal)?, &self.members.observer.examinations);
         Ok(Response::new(examinations.examine(id, &nodes, request.into_inner()).await))
     }
 

@@ -15,10 +15,10 @@ use api::enroll::{CREDENTIAL_FILE, KEY_FILE};
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::local_service_server::LocalService;
 use api::v1::{self, RestoreResponse};
-use daemon::wall_ms;
 use meta::access::EnrolledMetad;
 use meta::{Command, MetaState, Op};
 use pki::{Authority, Credential, Key, Subject, Token};
+use platform::wall_ms;
 use proto::{ClusterId, LogIndex, exit};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
@@ -41,7 +41,7 @@ pub struct LocalRpc(Arc<Shared>);
 
 /// Validates a host name from a request, in which it may be empty.
 fn name_or_default(name: String) -> Result<String, Status> {
-    let name = if name.is_empty() { daemon::host_name().unwrap_or_default() } else { name };
+    let name = if name.is_empty() { platform::host_name().unwrap_or_default() } else { name };
     meta::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
     Ok(name)
 }
@@ -73,7 +73,7 @@ impl LocalRpc {
     pub fn host_name(&self) -> String {
         self.running()
             .map(|running| running.members.host_name())
-            .or_else(daemon::host_name)
+            .or_else(platform::host_name)
             .unwrap_or_default()
     }
 

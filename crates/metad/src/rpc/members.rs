@@ -74,7 +74,7 @@ fn not_enrolled(id: MetadId) -> Status {
 }
 
 fn check_address(id: MetadId, address: &str) -> Result<(), Status> {
-    if daemon::config::is_endpoint(address) {
+    if platform::config::is_endpoint(address) {
         return Ok(());
     }
     let text = format!("invalid address \"{address}\" for metad {id}");
@@ -161,7 +161,7 @@ impl Members {
             level_min: SUPPORTED.min.0.into(),
             level_max: SUPPORTED.max.0.into(),
             dashboard: self.dashboard.clone(),
-            wall_ms: daemon::wall_ms(),
+            wall_ms: platform::wall_ms(),
             certificate_expires_ms: self.transport.tls.credential().certificate().expires_ms(),
             log: String::new(),
             authorities_pem: String::new(),
@@ -171,8 +171,8 @@ impl Members {
 
     /// Like [`Members::show`], with the large fields that only the `Metad` call returns.
     pub fn describe(&self, with_log: bool) -> MetadInfo {
-        let with_log = with_log && crate::access::gate::principal().may(roles::table::READ_LOG);
-        let log = with_log.then(daemon::logging::recent).unwrap_or_default();
+        let with_log = with_log && crate::access::gate::principal().may(tenancy::roles::table::READ_LOG);
+        let log = with_log.then(platform::logging::recent).unwrap_or_default();
         let keys = crate::access::gate::principal().may("ListKeys").then(|| self.keys.describe());
         MetadInfo { log, keys, authorities_pem: self.authorities_pem(), ..self.show() }
     }
@@ -184,7 +184,7 @@ impl Members {
     /// Returns the name of this host in the cluster, as far as it is known here.
     pub fn host_name(&self) -> String {
         let enrolled = self.driver.roster().access.metads().get(&self.id).map(|metad| metad.name.clone());
-        enrolled.or_else(daemon::host_name).unwrap_or_default()
+        enrolled.or_else(platform::host_name).unwrap_or_default()
     }
 
     /// Returns whether this metad is a voter. The state of any other metad may be arbitrarily old.

@@ -33,5 +33,5 @@ pub fn internal(error: impl std::fmt::Display) -> Status {
 
 /// Generates a cluster id or a snapshot id.
 fn random_id() -> Result<u128, Status> {
-    daemon::random_u128().map_err(internal)
+    platform::random_u128().map_err(internal)
 }

@@ -8,11 +8,11 @@ use crate::monitoring::Space;
 use api::v1;
 use meta::pools::{PlacementView, PoolOp, PoolRefusal, PoolRequest, PoolView, Registration};
 use meta::{AdminRequest, AdminResponse, MetaState};
-use monitor::capacity::{self, Totals};
 use proto::compat::FeatureLevel;
 use proto::{DriveId, NodeId};
 use std::str::FromStr;
 use tonic::{Response, Status};
+use web::monitor::capacity::{self, Totals};
 
 /// Parses a protobuf string that is empty if unset.
 fn parse<T: FromStr<Err = PoolRefusal>>(word: &str) -> Result<Option<T>, Status> {

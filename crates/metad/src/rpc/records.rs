@@ -26,7 +26,7 @@ fn list(state: &MetaState, prefix: &str, sees_secrets: bool, unchanged: Option<u
         value: record.value.clone(),
         version: record.version,
     });
-    v1::Records { records: records.collect(), revision, wall_ms: daemon::wall_ms() }
+    v1::Records { records: records.collect(), revision, wall_ms: platform::wall_ms() }
 }
 
 impl ClusterRpc {
@@ -36,7 +36,7 @@ impl ClusterRpc {
     ) -> Result<Response<v1::Records>, Status> {
         self.leadership.confirm().await?;
         let (deadline, sees_secrets) =
-            (Instant::now() + WAIT_MAX, gate::principal().may(roles::table::READ_SECRETS));
+            (Instant::now() + WAIT_MAX, gate::principal().may(tenancy::roles::table::READ_SECRETS));
         let (mut changes, unchanged) = (self.driver.record_changes(), args.changed_since);
         loop {
             changes.mark_unchanged();

@@ -15,7 +15,16 @@ use std::time::{Duration, Instant};
 
 /// The crates whose state machines the simulator runs. They must not do I/O, read clocks or draw randomness.
 const PURE_CRATES: &[&str] = &[
-    "proto", "store", "volume", "nbd", "node", "meta", "oracle", "schedule", "stream", "roles", "audit",
+    "proto",
+    "store",
+    "volume",
+    "nbd",
+    "node",
+    "meta",
+    "oracle",
+    "schedule",
+    "snapshot-stream",
+    "tenancy",
     "cache",
 ];
 /// Crates that would give a pure crate the means to do so.

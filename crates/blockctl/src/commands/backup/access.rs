@@ -178,7 +178,7 @@ impl Source {
                 format!("add --key-file, or set {KEY_VARIABLE}"),
             ));
         }
-        let (location, key) = backup_catalog::access(&config, &secret)?;
+        let (location, key) = repository::cluster::access(&config, &secret)?;
         Ok(Repository::open(&location, &key).await?)
     }
 }

@@ -8,10 +8,10 @@ use crate::output::{Output, ago, count, details, exact_size, list, table, text_i
 use backup::{
     Catalog, CatalogEntry, DaemonStatus, DrillResult, Record, RepositoryStatus, Work, volume_record_name,
 };
-use backup_catalog::is_named;
 use client::control::Control;
 use client::records;
 use proto::text::{format_date, format_size};
+use repository::cluster::is_named;
 use serde_json::{Value, json};
 
 /// Returns the catalogs of all volumes in a repository.
@@ -75,7 +75,8 @@ impl List {
             |backup: &CatalogEntry| self.volume.as_ref().is_none_or(|name| is_named(backup, name));
         let (mut backups, damaged, omitted);
         if self.source.url.is_some() {
-            (backups, damaged) = backup_catalog::entries(&self.source.open(context).await?, None).await?;
+            (backups, damaged) =
+                repository::cluster::entries(&self.source.open(context).await?, None).await?;
             omitted = 0;
         } else {
             let control = context.control()?;
@@ -191,7 +192,7 @@ impl Uri {
         daemons.retain(|found| {
             !found.value.stopped && self.node.as_ref().is_none_or(|node| *node == found.name)
         });
-        let host = daemon::host_name();
+        let host = platform::host_name();
         let Some(found) = daemons.iter().find(|found| Some(&found.name) == host.as_ref()).or(daemons.first())
         else {
             let message = self.node.map_or("no node runs".into(), |node| format!("node {node} does not run"));

@@ -7,9 +7,9 @@ use crate::context::Context;
 use crate::error::{CliError, Result};
 use crate::output::{Output, count, list, table, text_if};
 use backup::{PruneWork, VerifyWork, Work};
-use backup_catalog::Verification;
 use client::records::Commit;
 use proto::text::format_size;
+use repository::cluster::Verification;
 use serde_json::json;
 
 /// Check that backups are complete and undamaged.
@@ -46,7 +46,7 @@ impl Verify {
             if let Some(output) = context.preview(&action) {
                 return Ok(output);
             }
-            let verify = backup_catalog::verify(&repository, backup.as_deref(), *quick, &control);
+            let verify = repository::cluster::verify(&repository, backup.as_deref(), *quick, &control);
             return Ok(report(&with_progress(&control, verify).await?.0));
         }
         let change = context.change(&action)?;
@@ -150,7 +150,9 @@ pub struct Delete {
 }
 
 fn parse_id(text: &str) -> std::result::Result<String, &'static str> {
-    backup_catalog::is_id(text).then(|| text.to_owned()).ok_or("expected an ID from `blockctl backup list`")
+    repository::cluster::is_id(text)
+        .then(|| text.to_owned())
+        .ok_or("expected an ID from `blockctl backup list`")
 }
 
 impl Delete {

@@ -83,7 +83,8 @@ impl Restore {
         let file = path.display();
         check_creatable(path).map_err(|error| CliError::io(&file, &error))?;
         let repository = self.source.open(context).await?;
-        let backup = backup_catalog::entry(&backup_catalog::find(&repository, &self.backup).await?, false);
+        let backup =
+            repository::cluster::entry(&repository::cluster::find(&repository, &self.backup).await?, false);
         let what = format!("backup {} of {} from {}", backup.id, backup.volume, format_date(backup.taken_ms));
         if let Some(output) = context.preview(&format!("restore {what} to {file}")) {
             return Ok(output);

@@ -22,7 +22,7 @@ impl From<Failure> for CliError {
 
 impl From<repository::Error> for CliError {
     fn from(error: repository::Error) -> CliError {
-        backup_catalog::failure(&error).into()
+        repository::cluster::failure(&error).into()
     }
 }
 
@@ -219,7 +219,7 @@ pub async fn wait(control: &Control, id: TaskId, timeout: Duration) -> Result<Ou
     // A verification is done even if it has found damage.
     let is_damaged = matches!(task.work, Work::Verify(_))
         && serde_json::from_value(task.result.clone())
-            .is_ok_and(|found: backup_catalog::Verification| !found.is_ok());
+            .is_ok_and(|found: repository::cluster::Verification| !found.is_ok());
     let output = Output::new("job.wait/1", to_json(&task), summary(&task));
     Ok(output.fail_unless(task.state == TaskState::Done && !is_damaged))
 }

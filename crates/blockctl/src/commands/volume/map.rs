@@ -7,7 +7,7 @@ use crate::error::{CliError, Result, exit};
 use crate::output::{Output, exact_size, table, text_if};
 use api::v1::{self, ErrorDetail};
 use client::control::Rpc;
-use mapper::{Error, Mapping, Method, Options, Problem, Status};
+use kernel_devices::{Error, Mapping, Method, Options, Problem, Status};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -88,7 +88,7 @@ impl Map {
     }
 
     fn options(&self, target: Option<String>) -> Result<Options> {
-        let link_dir = std::env::var_os(LINK_DIR_VARIABLE).unwrap_or(mapper::DEFAULT_LINK_DIR.into());
+        let link_dir = std::env::var_os(LINK_DIR_VARIABLE).unwrap_or(kernel_devices::DEFAULT_LINK_DIR.into());
         Ok(Options {
             method: match self.method {
                 MethodChoice::Auto => None,
@@ -126,7 +126,7 @@ fn link(status: &Status) -> PathBuf {
 }
 
 fn device(status: &Status) -> Option<PathBuf> {
-    status.record.device.map(mapper::Device::path)
+    status.record.device.map(kernel_devices::Device::path)
 }
 
 fn method(status: &Status) -> Option<String> {
@@ -144,7 +144,7 @@ fn to_json(status: &Status) -> Value {
 }
 
 fn list(socket: &Path) -> Result<Output> {
-    let mappings = mapper::list(socket).map_err(|error| convert(error, "list", "the mappings"))?;
+    let mappings = kernel_devices::list(socket).map_err(|error| convert(error, "list", "the mappings"))?;
     let row = |status: &Status| {
         let Status { name, persistent, record } = status;
         let problem = record.problem.as_ref().map(|problem| format!(": {problem}")).unwrap_or_default();
@@ -265,7 +265,8 @@ impl LocalDevices {
 
     /// Fails if a device could not grow. `new_size` computes the requested size from the current one.
     pub fn check_resizable(&self, new_size: impl Fn(u64) -> u64) -> Result<()> {
-        let is_stuck = |record: &mapper::Record| !record.resizable && new_size(record.size) > record.size;
+        let is_stuck =
+            |record: &kernel_devices::Record| !record.resizable && new_size(record.size) > record.size;
         let Some((_, status)) = self.mappings.iter().find(|(_, status)| is_stuck(&status.record)) else {
             return Ok(());
         };

@@ -194,7 +194,7 @@ fn all_cases() -> Vec<(&'static str, String, Vec<u8>)> {
         "this test must know every call"
     );
     let listed = BTreeSet::from_iter(
-        ::roles::table::actions().filter(|action| !action.contains(' ')).map(String::from),
+        tenancy::roles::table::actions().filter(|action| !action.contains(' ')).map(String::from),
     );
     assert_eq!(
         Vec::from_iter(defined.symmetric_difference(&listed)),
@@ -257,7 +257,7 @@ async fn create_project(metad: &TestMetad, name: &str) {
 
 /// Returns the token's name.
 async fn create_token(metad: &TestMetad, role: &str) -> String {
-    let (name, hash) = (role.replace(':', "-"), ::audit::hash(&[role]).to_vec());
+    let (name, hash) = (role.replace(':', "-"), tenancy::audit::hash(&[role]).to_vec());
     let request = v1::CreateApiTokenRequest { name, role: role.into(), hash, ..Default::default() };
     metad.local().create_api_token(request).await.unwrap().into_inner().name
 }
@@ -377,8 +377,11 @@ async fn changes_and_denials_are_recorded_through_any_metad_and_copied_to_a_file
     wait_until("a leader", async || m1.local().cancel_tokens(v1::CancelTokensRequest {}).await.is_ok()).await;
     wait_until("the copy to continue", async || file().contains("CancelTokens") && file().ends_with('\n'))
         .await;
-    let mut verifier = ::audit::Verifier::default();
-    file().lines().try_for_each(|line| verifier.push(&::audit::Record::from_json(line).unwrap())).unwrap();
+    let mut verifier = tenancy::audit::Verifier::default();
+    file()
+        .lines()
+        .try_for_each(|line| verifier.push(&tenancy::audit::Record::from_json(line).unwrap()))
+        .unwrap();
     verifier.finish(&list(&m1).await.head.parse().unwrap()).unwrap();
     assert!(!file().contains("secret"));
     m1.stop().await;

@@ -5,7 +5,7 @@ use anyhow::{Context, Result, ensure};
 use client::control::{Control, DEFAULT_TIMEOUT, Rpc, RpcResult, request_id};
 use client::v1::{PublishVolumeRequest, UnpublishVolumeRequest};
 use e2e::{Cluster, Host, Json, Process, Run, eventually, wait_until};
-use mapper::host::{Client, Device, Error, ErrorKind, MapRequest, State};
+use kernel_devices::host::{Client, Device, Error, ErrorKind, MapRequest, State};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::PathBuf;

@@ -1,0 +1,91 @@
+//! Backs up the cluster's metadata, in the file format that `blockctl cluster restore` reads.
+
+use super::upkeep::apply_retention;
+use crate::{Daemon, Error, Job, Outcome, Result, repositories};
+use api::v1;
+use api::v1::backup_part::Part;
+use backup::{Failure, Incident, METADATA_PREFIX, RepositoryConfig, RepositoryStatus, Retention};
+use client::control::Rpc;
+use client::records;
+use proto::exit;
+use repository::BackupRequest;
+use serde_json::json;
+
+/// Old metadata is only of use if the newer copies hold a mistake, so it thins out quickly.
+const RETENTION: Retention = Retention { last: 7, hourly: 0, daily: 14, weekly: 4, monthly: 6, yearly: 0 };
+
+pub async fn run(job: &Job, repository: &str, only_new_keys: bool) -> Result<Outcome> {
+    let daemon = &*job.daemon;
+    // This is read before the metadata, so a key that is created in between causes another backup.
+    let keys = daemon.control.call(v1::ListKeysRequest {}, Rpc::list_keys).await?.keys;
+    let keys = Vec::from_iter(keys.iter().map(|key| format!("{} {}\n", key.id, key.wrapping_key))).concat();
+    let keys = format!("{:016x}", proto::checksum::xxh3(0, keys.as_bytes()));
+    let status =
+        records::get::<RepositoryStatus>(&daemon.control, repository).await?.map(|status| status.value);
+    if only_new_keys
+        && status.is_some_and(|status| status.metadata_keys == keys && status.metadata_failure.is_none())
+    {
+        return Ok(Outcome::new("The backup of the metadata has all keys", json!({"backups": []})));
+    }
+    let repo = repositories::open(daemon, repository).await?;
+    let (now, name) =
+        (daemon.now_ms(), format!("{METADATA_PREFIX}-{}", &repo.cluster[..repo.cluster.len().min(8)]));
+    let request = BackupRequest {
+        volume: name.clone(),
+        time: now / 1000,
+        cluster: repo.cluster.clone(),
+        properties: [(repository::cluster::CLUSTER_NAME.to_owned(), repo.cluster_name.clone())].into(),
+        resume: Some(job.tag()),
+        ..BackupRequest::default()
+    };
+    let manifest = repo.backup_blob(&request, download(daemon, &repo.cluster).await?.into()).await?;
+    let succeed = |status: &mut RepositoryStatus| {
+        (status.metadata_ms, status.metadata_keys, status.metadata_failure) = (now, keys.clone(), None);
+    };
+    repo.update_status(daemon, succeed).await?;
+    apply_retention(daemon, &repo, &name, None, &RETENTION).await?;
+    repo.refresh_catalog(daemon, Some(&name)).await?;
+    let message = format!("Backed up the cluster's metadata to {repository} as {}", manifest.id);
+    Ok(Outcome::new(message, json!({"backups": [repository::cluster::entry(&manifest, false)]})))
+}
+
+/// Returns a header line, metad's state, the state's length, and the CRC-32C of the line and the state.
+async fn download(daemon: &Daemon, cluster: &str) -> Result<Vec<u8>> {
+    let failed =
+        |cause: &str| Error::new(1909, exit::FAILURE, "cannot read the metadata").cause(cause).temporary();
+    let mut parts = daemon.control.call(v1::BackupRequest { allow_stale: false }, Rpc::backup).await?;
+    let (mut file, mut header_bytes) = (Vec::new(), 0);
+    loop {
+        let message = parts.message().await.map_err(|status| failed(status.message()))?;
+        match message.and_then(|message| message.part) {
+            Some(Part::Head(v1::BackupHead { name, taken_ms, applied, .. })) if file.is_empty() => {
+                let header = json!({
+                    "blockd_backup": 1, "cluster": cluster, "name": name, "taken_ms": taken_ms, "applied": applied,
+                });
+                file = format!("{header}\n").into_bytes();
+                header_bytes = file.len();
+            }
+            Some(Part::Chunk(chunk)) if header_bytes > 0 => file.extend_from_slice(&chunk),
+            Some(Part::Tail(tail))
+                if header_bytes > 0
+                    && tail.length == (file.len() - header_bytes) as u64
+                    && tail.crc32c == crc32c::crc32c(&file[header_bytes..]) =>
+            {
+                let checksum = crc32c::crc32c(&file);
+                file.extend(tail.length.to_le_bytes().into_iter().chain(checksum.to_le_bytes()));
+                return Ok(file);
+            }
+            _ => return Err(failed("the transfer was incomplete or corrupt")),
+        }
+    }
+}
+
+pub async fn clean_up(job: &Job, repository: &str, failure: Option<&Failure>) -> Result<()> {
+    let daemon = &*job.daemon;
+    if let Some(failure) = failure.filter(|_| daemon.records().version::<RepositoryConfig>(repository) != 0) {
+        let incident = Incident { time_ms: daemon.now_ms(), message: failure.to_string() };
+        let fail = |status: &mut RepositoryStatus| status.metadata_failure = Some(incident.clone());
+        records::update(&daemon.control, repository, fail).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,189 @@
+//! The tasks that concern a repository as a whole: connecting, listing, verifying, deleting and pruning.
+
+use crate::repositories::{self, Repo};
+use crate::transfer::{VOLUME_ID, with_progress};
+use crate::{Daemon, Error, Job, Outcome, Result, volumes};
+use backup::{PruneWork, RepositoryConfig, RepositorySecret, RepositoryStatus, Retention, VerifyWork};
+use client::records::{self, Commit};
+use proto::exit;
+use proto::text::format_size;
+use repository::{Manifest, PruneOptions, Repository};
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The most IDs in a task's result, which must fit into a record.
+const LISTED_MAX: usize = 1000;
+
+fn backups(count: usize) -> String {
+    format!("{count} backup{}", if count == 1 { "" } else { "s" })
+}
+
+pub async fn connect(job: &Job, name: &str, create: bool) -> Result<Outcome> {
+    let daemon = &*job.daemon;
+    let (config, location, key) = repositories::access(daemon, name).await?;
+    let created = create
+        && match Repository::init(&location, &key).await {
+            // An earlier attempt may have created it.
+            Err(error @ repository::Error::AlreadyExists { .. }) => {
+                match Repository::open(&location, &key).await {
+                    Err(repository::Error::WrongKey { .. }) => {
+                        return Err(Error::from(error).fix("to use it, give its key with --key-file"));
+                    }
+                    opened => opened.map(|_| false)?,
+                }
+            }
+            result => result.map(|_| true)?,
+        };
+    let found = repositories::open(daemon, name).await?.refresh_catalog(daemon, None).await?.len();
+    let message = match created {
+        true => format!("Created repository {name} at {}", config.url),
+        false => format!("Added repository {name} at {}, which holds {}", config.url, backups(found)),
+    };
+    let commit = Commit::new().put(name, &RepositoryConfig { connected: true, ..config });
+    let result = json!({"created": created, "backups": found});
+    Ok(Outcome::new(&message, result).with(commit.event("RepositoryAdded", &message)))
+}
+
+/// Undoes a `repository add` that has failed.
+pub async fn forget_unconnected(job: &Job, name: &str) -> Result<Commit> {
+    let config = records::get::<RepositoryConfig>(&job.daemon.control, name).await?;
+    Ok(config.filter(|config| !config.value.connected).map_or_else(Commit::new, |config| {
+        let commit = Commit::new().expect::<RepositoryConfig>(name, config.version);
+        commit
+            .delete::<RepositoryConfig>(name)
+            .delete::<RepositorySecret>(name)
+            .delete::<RepositoryStatus>(name)
+    }))
+}
+
+pub async fn scan(job: &Job, name: &str) -> Result<Outcome> {
+    let found = repositories::open(&job.daemon, name).await?.refresh_catalog(&job.daemon, None).await?.len();
+    Ok(Outcome::new(format!("Repository {name} holds {}", backups(found)), json!({"backups": found})))
+}
+
+/// The task is done even if it finds damage. Its result is a [`repository::cluster::Verification`].
+pub async fn verify(job: &Job, work: &VerifyWork) -> Result<Outcome> {
+    let daemon = &*job.daemon;
+    let repo = repositories::open(daemon, &work.repository).await?;
+    let control = repo.control(work.bwlimit);
+    job.step("verifying");
+    let verify = repository::cluster::verify(&repo, work.backup.as_deref(), work.quick, &control);
+    let (found, intact) = with_progress(job, &control, verify).await?;
+    let damaged = Vec::from_iter(found.damaged.iter().map(|damaged| damaged.backup.clone()));
+    let now = daemon.now_ms();
+    let update = |status: &mut RepositoryStatus| {
+        status.verified_ms = now;
+        if work.backup.is_none() && !work.quick {
+            status.damaged.clear();
+        }
+    };
+    repo.update_status(daemon, update).await?;
+    repo.note_damage(daemon, &damaged, &intact).await?;
+    let total = backups(found.intact + found.damaged_count);
+    if found.is_ok() {
+        return Ok(Outcome::new(format!("Verified {total} in {}: no damage", repo.name), json!(found)));
+    }
+    let message = format!("Verified {total} in {}: {} damaged", repo.name, found.damaged_count);
+    let event = format!("{message}: {}", [damaged, found.problems.clone()].concat().join(", "));
+    Ok(Outcome::new(message, json!(found)).with(Commit::new().warning("BackupDamaged", &event)))
+}
+
+/// Deletes those backups of a volume that `keep` does not retain, and returns their IDs. With a `policy`, only its
+/// backups count. Pinned backups, the newest one of each volume that has had the name, and all backups of a held
+/// volume are left.
+pub async fn apply_retention(
+    daemon: &Daemon,
+    repo: &Repo,
+    volume: &str,
+    policy: Option<&str>,
+    keep: &Retention,
+) -> Result<Vec<String>> {
+    if keep.keeps_all() || volumes::find(daemon, volume).await?.is_some_and(|volume| volume.hold.is_some()) {
+        return Ok(Vec::new());
+    }
+    let mut backups = repo.list(Some(volume)).await?.backups;
+    backups.retain(|backup| policy.is_none() || backup.policy.as_deref() == policy);
+    let retained =
+        keep.retained(&Vec::from_iter(backups.iter().map(|backup| backup.time.saturating_mul(1000))));
+    // After a failover, the newest backup need not have the latest time. The name may also have passed to a new
+    // volume, whose backups must not displace the last one of its predecessor.
+    let origin = |backup: &Manifest| (backup.cluster.clone(), backup.properties.get(VOLUME_ID).cloned());
+    let newest =
+        BTreeMap::from_iter(backups.iter().enumerate().map(|(index, backup)| (origin(backup), index)));
+    let is_expired = |index: &usize| !retained.contains(index) && newest.values().all(|kept| kept != index);
+    let mut deleted = Vec::new();
+    for (_, backup) in backups.into_iter().enumerate().filter(|(index, _)| is_expired(index)) {
+        match repo.delete(&backup.id).await {
+            Err(repository::Error::Pinned { .. } | repository::Error::NoSuchBackup { .. }) => {}
+            result => result.map(|()| deleted.push(backup.id))?,
+        }
+    }
+    repo.note_damage(daemon, &[], &deleted).await?;
+    Ok(deleted)
+}
+
+pub async fn prune(job: &Job, work: &PruneWork) -> Result<Outcome> {
+    let daemon = &*job.daemon;
+    let repo = repositories::open(daemon, &work.repository).await?;
+    super::restore::remove_abandoned_pins(daemon, &repo).await?;
+    let mut deleted = Vec::new();
+    if let Some(volume) = &work.volume {
+        if let Some(hold) = volumes::find(daemon, volume).await?.and_then(|volume| volume.hold) {
+            return Err(Error::new(
+                2827,
+                exit::STATE,
+                format!("the backups of volume {volume} cannot be pruned"),
+            )
+            .cause(format!("it is {}", hold.reason))
+            .fix("delete single backups with `blockctl backup delete`"));
+        }
+        deleted = apply_retention(daemon, &repo, volume, None, &work.keep).await?;
+    }
+    repo.refresh_catalog(daemon, None).await?;
+    job.step("removing unused data");
+    let report = repo.prune(&PruneOptions::default(), &repo.control(None)).await?;
+    let now = daemon.now_ms();
+    repo.update_status(daemon, |status| status.pruned_ms = now).await?;
+    let mut message = format!(
+        "Pruned {}: deleted {}, freed {}",
+        repo.name,
+        backups(deleted.len()),
+        format_size(report.freed_bytes)
+    );
+    if report.deferred_bytes > 0 {
+        message += &format!(
+            "; {} must wait until the running backups have ended, or for an hour after one was interrupted",
+            format_size(report.deferred_bytes)
+        );
+    }
+    let commit =
+        if deleted.is_empty() { Commit::new() } else { Commit::new().event("BackupDeleted", &message) };
+    deleted.truncate(LISTED_MAX);
+    let result = json!({"deleted": deleted, "freed_bytes": report.freed_bytes, "deferred_bytes": report.deferred_bytes});
+    Ok(Outcome::new(message, result).with(commit))
+}
+
+pub async fn delete(job: &Job, repository: &str, ids: &[String]) -> Result<Outcome> {
+    let daemon = &*job.daemon;
+    let repo = repositories::open(daemon, repository).await?;
+    let (is_repeated, mut volumes, mut result) = (job.task().claims > 1, BTreeSet::new(), Ok(()));
+    for id in ids {
+        // `None` refreshes the whole catalog, because a damaged backup does not tell its volume.
+        volumes.insert(repo.manifest(id).await.ok().map(|manifest| manifest.volume));
+        result = match repo.delete(id).await {
+            Err(repository::Error::NoSuchBackup { .. }) if is_repeated => Ok(()),
+            result => result,
+        };
+        if result.is_err() {
+            break;
+        }
+        repo.note_damage(daemon, &[], std::slice::from_ref(id)).await?;
+    }
+    for volume in volumes {
+        repo.refresh_catalog(daemon, volume.as_deref()).await?;
+    }
+    result?;
+    let message = format!("Deleted {} from {repository}; the next prune frees the space", backups(ids.len()));
+    let event = format!("Deleted from {repository}: {}", ids.join(", "));
+    Ok(Outcome::new(message, json!({"deleted": ids})).with(Commit::new().event("BackupDeleted", &event)))
+}

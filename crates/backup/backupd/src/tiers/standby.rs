@@ -1,0 +1,646 @@
+//! Updates, promotes and removes standbys.
+//!
+//! # Invariants
+//!
+//! - The recovery point of a standby is a snapshot. The points of a group change in one commit.
+//! - Before an update first writes, the record describes it. A later update completes it, and a release without an
+//!   update rolls it back, so a guest never sees a mixture of two backups.
+//! - Contents that no update has written are kept in a snapshot before they are replaced. This covers the way back
+//!   after a failover, and records that are outdated.
+
+use super::follow::{self, Backups};
+use super::held;
+use crate::repositories::{self, Repo};
+use crate::volumes::{self, HeldVolume, NewVolume};
+use crate::{Daemon, Error, Job, Outcome, Result, transfer};
+use api::v1;
+use backup::tiers::{RecoveryPoint, STANDBY_HOLD, Standby, StandbySource, Start, Update};
+use backup::{Failure, Incident, Stored, VolumeStatus, labels, volume_record_name};
+use client::control::{Rpc, request_id};
+use client::records::{self, Commit};
+use proto::exit;
+use proto::text::{format_date, format_size};
+use repository::{Kind, Manifest};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The checkpoint with a [`Report`] for each standby that is done.
+const REPORTS: &str = "reports";
+/// The most standbys that the message of a task describes.
+const LINES_MAX: usize = 200;
+
+/// Returns the start of the names of the pins with which `cluster` keeps the bases of its standbys.
+pub fn pin_prefix(cluster: &str) -> String {
+    format!("standby {cluster} ")
+}
+
+/// Returns the start of the names of the pins that keep the way back to `cluster` incremental.
+pub fn failback_pin_prefix(cluster: &str) -> String {
+    format!("failback {cluster} ")
+}
+
+/// The result of a task for one standby.
+#[derive(Clone, Serialize, Deserialize)]
+struct Report {
+    volume: String,
+    point: Option<RecoveryPoint>,
+    downloaded_bytes: u64,
+}
+
+fn add_reports(job: &Job, new: Vec<Report>) {
+    let mut reports: Vec<Report> = job.recall(REPORTS).unwrap_or_default();
+    reports.retain(|old| new.iter().all(|report| report.volume != old.volume));
+    reports.extend(new);
+    job.note(REPORTS, reports);
+}
+
+/// Returns the outcome of a task, with a line from `describe` for each standby.
+fn outcome(job: &Job, describe: impl Fn(&str, Option<String>) -> String) -> Outcome {
+    let (reports, preserved): (Vec<Report>, _) =
+        (job.recall(REPORTS).unwrap_or_default(), held::preserved(job));
+    let line = |report: &Report| {
+        let point = report.point.as_ref().map(|point| {
+            let text = format!("backup {} of {}", point.backup, format_date(point.taken_ms));
+            match report.downloaded_bytes {
+                0 => text,
+                bytes => format!("{text} (downloaded {})", format_size(bytes)),
+            }
+        });
+        describe(&report.volume, point)
+    };
+    let mut lines = Vec::from_iter(reports.iter().take(LINES_MAX).map(line));
+    lines.extend((reports.len() > LINES_MAX).then(|| format!("... and {} more", reports.len() - LINES_MAX)));
+    lines.extend(preserved.iter().map(|name| format!("The previous contents are in snapshot {name}")));
+    let omitted: BTreeSet<String> = job.recall("omitted").unwrap_or_default();
+    lines.extend(
+        omitted
+            .iter()
+            .map(|property| format!("This cluster refuses the property {property}, which was left out")),
+    );
+    let shown = &reports[..reports.len().min(LINES_MAX)];
+    Outcome::new(lines.join("\n"), json!({"standbys": shown, "safety_snapshots": preserved}))
+}
+
+async fn load(daemon: &Daemon, name: &str) -> Result<Stored<Standby>> {
+    let missing = || {
+        Error::new(2850, exit::NOT_FOUND, format!("volume {name} is not a standby"))
+            .fix("blockctl standby list")
+    };
+    records::get(&daemon.control, name).await?.ok_or_else(missing)
+}
+
+/// Returns those of `names` that are still standbys. An earlier attempt may have released the others.
+async fn load_all(daemon: &Daemon, names: &[String]) -> Result<Vec<Stored<Standby>>> {
+    let mut standbys = records::list::<Standby>(&daemon.control).await?;
+    standbys.retain(|standby| names.contains(&standby.name));
+    Ok(standbys)
+}
+
+/// Adds a change of a standby's record to `commit`.
+async fn edit(
+    daemon: &Daemon,
+    commit: Commit,
+    name: &str,
+    change: impl FnOnce(&mut Standby),
+) -> Result<Commit> {
+    let Stored { mut value, version, .. } = load(daemon, name).await?;
+    change(&mut value);
+    Ok(commit.expect::<Standby>(name, version).put(name, &value))
+}
+
+/// Adds to `commit` the deletion of standbys of one repository, and keeps its patterns from adding them again.
+pub async fn forget(daemon: &Daemon, mut commit: Commit, repository: &str, names: &[&str]) -> Result<Commit> {
+    if let Some(mut source) = records::get::<StandbySource>(&daemon.control, repository).await? {
+        names.iter().for_each(|name| source.value.exclude(name));
+        commit = commit.expect::<StandbySource>(repository, source.version).put(repository, &source.value);
+    }
+    Ok(names.iter().fold(commit, |commit, name| commit.delete::<Standby>(name)))
+}
+
+fn is_standby(volume: &v1::VolumeSummary) -> bool {
+    volume.hold.as_ref().is_some_and(|hold| hold.kind == STANDBY_HOLD)
+}
+
+fn hold_reason(name: &str) -> String {
+    format!("a standby; to make it writable, run: blockctl standby promote {name}")
+}
+
+fn is_update_snapshot(snapshot: &v1::Snapshot) -> bool {
+    volumes::label(snapshot, labels::HELD) == Some(STANDBY_HOLD)
+}
+
+/// Returns the [`Update::position`] of a volume.
+async fn position(daemon: &Daemon, name: &str) -> Result<String> {
+    let newest =
+        volumes::snapshots(daemon, name).await?.pop().map(|snapshot| (snapshot.branch, snapshot.generation));
+    Ok(format!("{} {newest:?}", volumes::show(daemon, name).await?.branch))
+}
+
+async fn is_owner(repo: &Repo, name: &str) -> Result<bool> {
+    Ok(repo.owner(name).await?.is_some_and(|owner| owner.cluster == repo.cluster))
+}
+
+/// Lists the backups of `standbys`, and of the other standbys in their groups.
+async fn list_backups(daemon: &Daemon, repo: &Repo, standbys: &[Stored<Standby>]) -> Result<Backups> {
+    let list = async |name: &str| {
+        let mut backups = repo.list(Some(name)).await?.backups;
+        backups.retain(|manifest| manifest.kind == Kind::Volume);
+        Result::Ok(backups)
+    };
+    let mut backups = Backups::new();
+    for standby in standbys {
+        backups.insert(standby.name.clone(), list(&standby.name).await?);
+    }
+    let members: BTreeSet<String> =
+        backups.values().flatten().flat_map(follow::members).map(String::from).collect();
+    for peer in records::list::<Standby>(&daemon.control).await? {
+        if peer.value.repository == repo.name
+            && members.contains(&peer.name)
+            && !backups.contains_key(&peer.name)
+        {
+            backups.insert(peer.name.clone(), list(&peer.name).await?);
+        }
+    }
+    Ok(backups)
+}
+
+/// Holds the volume of a standby with a new ticket. It is created if it does not exist yet.
+async fn acquire(job: &Job, repo: &Repo, standby: &Standby, target: &Manifest) -> Result<HeldVolume> {
+    let (daemon, name, spec) = (&*job.daemon, &target.volume, transfer::spec_of(target));
+    let refuse = |cause: &str, fix: &str| {
+        Err(Error::new(2851, exit::STATE, format!("volume {name} cannot be a standby")).cause(cause).fix(fix))
+    };
+    let reason = hold_reason(name);
+    let is_unfinished =
+        |volume: &v1::VolumeSummary| standby.volume_id == 0 && volume.labels.contains_key(labels::CREATED_BY);
+    let held = match volumes::find(daemon, name).await?.filter(|volume| !is_unfinished(volume)) {
+        None if standby.volume_id != 0 => return refuse("it was deleted", "add the standby again"),
+        None => {
+            let (size, overrides) = (target.size, &BTreeMap::new());
+            let new = NewVolume { name, size, spec: &spec, overrides, kind: STANDBY_HOLD, reason: &reason };
+            volumes::forget_other_created(job, name).await?;
+            let held = volumes::create_held(job, &new).await?;
+            let mut omitted: BTreeSet<String> = job.recall("omitted").unwrap_or_default();
+            omitted.extend(volumes::omitted_properties(job));
+            job.note("omitted", omitted);
+            held
+        }
+        Some(volume) if volume.id != standby.volume_id && !is_standby(&volume) => {
+            return refuse(
+                "it was created after the standby was added",
+                "rename it, or add the standby again",
+            );
+        }
+        Some(volume) if volume.hold.is_some() && !is_standby(&volume) => {
+            return refuse("it is on hold for another reason", &format!("blockctl volume show {name}"));
+        }
+        Some(volume) if spec.encrypted && !volume.encrypted => {
+            return refuse(
+                "its backups are encrypted, and it is not",
+                "rename or delete it, and add the standby again",
+            );
+        }
+        Some(volume) => {
+            // This cluster no longer backs the volume up, so its last result must not raise an alert.
+            let commit = Commit::new().delete::<VolumeStatus>(&volume_record_name(&repo.name, name));
+            volumes::hold(job, commit, (volume.id, name), STANDBY_HOLD, &reason).await?
+        }
+    };
+    if held.id != standby.volume_id {
+        job.commit(edit(daemon, Commit::new(), name, |standby| standby.volume_id = held.id).await?).await?;
+    }
+    Ok(held)
+}
+
+/// Brings a volume without an update in progress into a known state. Also returns the snapshot that it then equals, if
+/// it already did.
+async fn find_start(job: &Job, repo: &Repo, volume: &HeldVolume) -> Result<(Start, Option<v1::Snapshot>)> {
+    let daemon = &*job.daemon;
+    let snapshots = volumes::snapshots(daemon, &volume.name).await?;
+    let mut base = None;
+    for snapshot in snapshots.iter().rev() {
+        base = transfer::backup_of(repo, snapshot).await?.map(|manifest| (snapshot, manifest.id));
+        if base.is_some() {
+            break;
+        }
+    }
+    if let Some((snapshot, id)) = &base
+        && held::equals(daemon, volume, snapshot).await?
+    {
+        return Ok((Start::Backup(id.clone()), Some((*snapshot).clone())));
+    }
+    if base.is_none() && held::is_empty(daemon, volume).await? {
+        return Ok((Start::Zeroes, None));
+    }
+    held::preserve(job, volume, "diverged").await?;
+    let Some((snapshot, id)) = base else { return Ok((Start::Unknown, None)) };
+    held::roll_back(job, volume, snapshot).await?;
+    Ok((Start::Backup(id), None))
+}
+
+/// Completes an interrupted update unless it leads to `target` anyway, and returns where the next write starts from.
+async fn resume(
+    job: &Job,
+    repo: &Repo,
+    volume: &HeldVolume,
+    update: Update,
+    target: &Manifest,
+) -> Result<Start> {
+    if update.to == target.id || update.from == Start::Unknown {
+        return Ok(update.from);
+    }
+    let complete =
+        async { held::write(job, repo, &repo.manifest(&update.to).await?, volume, &update.from).await };
+    match complete.await {
+        Ok(_) => Ok(Start::Backup(update.to)),
+        Err(error) if held::is_unusable_backup(&error) => Ok(Start::Unknown),
+        Err(error) => Err(error),
+    }
+}
+
+/// Makes a standby equal to `target`, and snapshots it. The caller records the new recovery point.
+async fn update(job: &Job, repo: &Repo, target: &Manifest) -> Result<(HeldVolume, Report)> {
+    let (daemon, name) = (&*job.daemon, &target.volume);
+    let standby = load(daemon, name).await?.value;
+    let volume = acquire(job, repo, &standby, target).await?;
+    let note = format!("the base of a standby in cluster {}", repo.cluster_name);
+    repo.pin(&target.id, &(pin_prefix(&repo.cluster) + name), &note).await?;
+    let at = position(daemon, name).await?;
+    let (from, equal) = match standby.update.filter(|update| update.position == at) {
+        Some(update) => (resume(job, repo, &volume, update, target).await?, None),
+        None => find_start(job, repo, &volume).await?,
+    };
+    let is_done =
+        |snapshot: &v1::Snapshot| is_update_snapshot(snapshot) && from == Start::Backup(target.id.clone());
+    let (snapshot, downloaded_bytes) = match equal.filter(is_done) {
+        Some(snapshot) => (snapshot, 0),
+        None => write(job, repo, &volume, from, target).await?,
+    };
+    let point = RecoveryPoint {
+        backup: target.id.clone(),
+        snapshot: volumes::names(&snapshot).1.into(),
+        cluster: repository::cluster::entry(target, true).cluster,
+        group: target.group.clone(),
+        taken_ms: target.time.saturating_mul(1000),
+        synced_ms: daemon.now_ms(),
+    };
+    Ok((volume, Report { volume: name.clone(), point: Some(point), downloaded_bytes }))
+}
+
+/// Writes `target` over `from`. Returns the snapshot of the result, and the bytes that were downloaded.
+async fn write(
+    job: &Job,
+    repo: &Repo,
+    volume: &HeldVolume,
+    from: Start,
+    target: &Manifest,
+) -> Result<(v1::Snapshot, u64)> {
+    let (daemon, name) = (&*job.daemon, &volume.name);
+    let update =
+        Update { from: from.clone(), to: target.id.clone(), position: position(daemon, name).await? };
+    job.commit(edit(daemon, Commit::new(), name, |standby| standby.update = Some(update)).await?).await?;
+    let downloaded_bytes = held::write(job, repo, target, volume, &from).await?;
+    // After a promotion, the backups continue from this snapshot and delete it when they have a newer base.
+    let equals = labels::equals_backup(&repo.name);
+    let labels = [
+        (labels::HELD, STANDBY_HOLD),
+        (labels::MANAGED, ""),
+        (labels::MANAGED_FOR, &repo.name),
+        (&equals, &target.id),
+    ];
+    let snapshot_name = format!("standby-{}-{}", job.tag(), &target.id[target.id.len().saturating_sub(6)..]);
+    let snapshot = held::ensure_snapshot(job, volume, &snapshot_name, &labels).await?;
+    // Policies select volumes by their labels, which may have changed in the other cluster.
+    let labels = transfer::spec_of(target).labels.into_iter().collect();
+    let config = v1::VolumeConfig { labels, ..Default::default() };
+    let current = volumes::show(daemon, name).await?.labels;
+    if config.labels.iter().any(|(key, value)| current.get(key) != Some(value)) {
+        let request = v1::SetVolumeRequest {
+            name: name.clone(),
+            config: Some(config),
+            request_id: request_id(),
+            ..Default::default()
+        };
+        super::log_failure(
+            daemon.control.call(request, Rpc::set_volume).await.map(drop).map_err(Into::into),
+            "copy labels",
+        );
+    }
+    Ok((snapshot, downloaded_bytes))
+}
+
+/// Updates the members of a group, and then moves their recovery points together.
+async fn update_group(job: &Job, repo: &Repo, targets: &[&Manifest]) -> Result<Vec<HeldVolume>> {
+    let daemon = &*job.daemon;
+    let (mut held, mut reports) = (Vec::new(), Vec::new());
+    for target in targets {
+        let (volume, report) = Box::pin(update(job, repo, target)).await?;
+        held.push(volume);
+        reports.push(report);
+    }
+    let (mut commit, mut outdated) = (Commit::new(), Vec::new());
+    for Report { volume, point, .. } in &reports {
+        let advance = |standby: &mut Standby| {
+            let old = std::mem::replace(&mut standby.point, point.clone()).map(|old| old.backup);
+            outdated.extend(old.filter(|old| follow::current(standby) != Some(old)).map(|old| (volume, old)));
+            (standby.update, standby.failure) = (None, None);
+        };
+        commit = edit(daemon, commit, volume, advance).await?;
+    }
+    add_reports(job, reports.clone());
+    job.commit(commit).await?;
+    for (volume, backup) in outdated {
+        repo.unpin(&backup, &(pin_prefix(&repo.cluster) + volume)).await?;
+    }
+    for Report { volume, point, .. } in &reports {
+        // A snapshot with clones stays until a later update, and a newer one belongs to a successor of this task.
+        let is_point = |snapshot: &v1::Snapshot| {
+            point.as_ref().is_some_and(|point| point.snapshot == volumes::names(snapshot).1)
+        };
+        let snapshots = volumes::snapshots(daemon, volume).await?;
+        let older = &snapshots[..snapshots.iter().position(is_point).unwrap_or(0)];
+        for snapshot in older.iter().filter(|snapshot| is_update_snapshot(snapshot)) {
+            volumes::try_delete_snapshot(daemon, snapshot).await?;
+        }
+        repo.refresh_catalog(daemon, Some(volume)).await?;
+    }
+    Ok(held)
+}
+
+/// Collects the failures of some standbys, so that the task can continue with the others.
+#[derive(Default)]
+struct Failures(Vec<(Vec<String>, Error)>);
+
+impl Failures {
+    fn note<T>(&mut self, names: Vec<String>, result: Result<T>) -> Result<Option<T>> {
+        match result {
+            Err(error) if error.is_lost() => Err(error),
+            result => Ok(result.map_err(|error| self.0.push((names, error))).ok()),
+        }
+    }
+
+    /// Fails with one of the errors. A temporary one is preferred, because it makes the task try again.
+    fn into_result(self, job: &Job, total: usize) -> Result<()> {
+        let causes = self
+            .0
+            .iter()
+            .flat_map(|(names, error)| names.iter().map(|name| (name.clone(), error.to_string())));
+        let causes: BTreeMap<String, String> = causes.take(LINES_MAX).collect();
+        job.note("failures", &causes);
+        let Some((_, error)) = self.0.into_iter().min_by_key(|(_, error)| !error.is_temporary()) else {
+            return Ok(());
+        };
+        let names = Vec::from_iter(causes.into_keys()).join(", ");
+        Err(if total > 1 {
+            error.cause(format!("of {total} standbys, only these have failed: {names}"))
+        } else {
+            error
+        })
+    }
+}
+
+fn names_of(targets: &[&Manifest]) -> Vec<String> {
+    targets.iter().map(|target| target.volume.clone()).collect()
+}
+
+/// Refuses a standby that would replace this cluster's own volume, and forgets it if it has not begun.
+async fn check_foreign(job: &Job, repo: &Repo, standby: &Stored<Standby>, has_backups: bool) -> Result<()> {
+    let (daemon, name) = (&*job.daemon, &standby.name);
+    let volume = volumes::find(daemon, name).await?;
+    let is_held = volume.as_ref().is_some_and(is_standby);
+    let cause = match is_owner(repo, name).await? {
+        true => format!("this cluster owns its backups in {}", repo.name),
+        false if !has_backups && volume.is_some() && !is_held => format!("{} has no backup of it", repo.name),
+        false => return Ok(()),
+    };
+    let error = Error::new(2851, exit::CONFLICT, format!("volume {name} cannot be a standby")).cause(cause);
+    if is_held {
+        return Err(error.fix(format!("to use it as it is, run: blockctl standby promote {name}")));
+    }
+    job.commit(forget(daemon, Commit::new(), &repo.name, &[name]).await?).await?;
+    Err(error.fix(
+        "add the standby in the cluster that does not use the volume, after the other has taken it over",
+    ))
+}
+
+pub async fn sync(job: &Job, repository: &str, names: &[String]) -> Result<Outcome> {
+    let daemon = &*job.daemon;
+    let repo = repositories::open(daemon, repository).await?;
+    let mut standbys = load_all(daemon, names).await?;
+    standbys.retain(|standby| !standby.value.promoting && standby.value.repository == repository);
+    let backups = list_backups(daemon, &repo, &standbys).await?;
+    let (mut failures, mut targets) = (Failures::default(), Vec::new());
+    for standby in &standbys {
+        let checked = check_foreign(job, &repo, standby, !backups[&standby.name].is_empty()).await;
+        if failures.note(vec![standby.name.clone()], checked)?.is_some() {
+            match follow::target(&backups, &standby.name, follow::current(&standby.value)) {
+                Some(target) => targets.push(target),
+                None => add_reports(
+                    job,
+                    vec![Report { volume: standby.name.clone(), point: None, downloaded_bytes: 0 }],
+                ),
+            }
+        }
+    }
+    for group in follow::by_group(targets) {
+        failures.note(names_of(&group), update_group(job, &repo, &group).await)?;
+    }
+    failures.into_result(job, names.len())?;
+    Ok(outcome(job, |name, point| match point {
+        Some(point) => format!("Standby {name} holds {point}"),
+        None => format!("Standby {name} waits for a backup"),
+    }))
+}
+
+/// Records this cluster as the owner. Returns false if it had been the owner before this promotion.
+async fn take_over(job: &Job, repo: &Repo, standby: &Stored<Standby>) -> Result<bool> {
+    let name = &standby.name;
+    if !standby.value.promoting {
+        match repo.owner(name).await {
+            Ok(None) => return Err(nothing_to_promote(name)),
+            Ok(Some(owner)) if owner.cluster == repo.cluster => return Ok(false),
+            // A promotion supersedes a corrupt record.
+            Err(error) if error.damage().is_none() => return Err(error.into()),
+            _ => {
+                job.commit(edit(&job.daemon, Commit::new(), name, |standby| standby.promoting = true).await?)
+                    .await?
+            }
+        }
+    }
+    Ok(repo.promote(name, &repo.cluster).await.map(|_| true)?)
+}
+
+fn nothing_to_promote(name: &str) -> Error {
+    Error::new(2852, exit::STATE, format!("standby {name} has no complete backup"))
+        .fix(format!("wait for one, or run: blockctl standby remove {name}"))
+}
+
+pub async fn promote(job: &Job, repository: &str, names: &[String], latest: bool) -> Result<Outcome> {
+    let advise = |error: Error| match error.failure().code {
+        2821..=2825 => {
+            error.fix("repair the repository, or promote the latest complete update with --offline")
+        }
+        _ => error,
+    };
+    promote_online(job, repository, names, latest).await.map_err(advise)?;
+    Ok(outcome(job, |name, point| {
+        format!("Promoted {name} with {}", point.unwrap_or_else(|| "its current contents".into()))
+    }))
+}
+
+async fn promote_online(job: &Job, repository: &str, names: &[String], latest: bool) -> Result<()> {
+    let daemon = &*job.daemon;
+    let repo = repositories::open(daemon, repository).await?;
+    let (mut failures, mut taken) = (Failures::default(), Vec::new());
+    // All are taken over before any is listed, so that no further backup can complete a group.
+    for standby in load_all(daemon, names).await? {
+        match failures.note(vec![standby.name.clone()], take_over(job, &repo, &standby).await)? {
+            Some(true) => taken.push(standby),
+            // The metadata is older than the promotion, so the volume is newer than any backup.
+            Some(false) => {
+                failures.note(vec![standby.name.clone()], release(job, &standby, true).await)?;
+            }
+            None => {}
+        }
+    }
+    let (backups, mut targets) = (list_backups(daemon, &repo, &taken).await?, Vec::new());
+    for Stored { name, value, .. } in &taken {
+        let complete = follow::target(&backups, name, follow::current(value)).filter(|_| !latest);
+        let target = complete.or(backups[name].last()).ok_or_else(|| nothing_to_promote(name));
+        targets.extend(failures.note(vec![name.clone()], target)?);
+    }
+    for group in follow::by_group(targets) {
+        failures.note(names_of(&group), promote_group(job, &repo, &group).await)?;
+    }
+    failures.into_result(job, names.len())
+}
+
+async fn promote_group(job: &Job, repo: &Repo, targets: &[&Manifest]) -> Result<()> {
+    let volumes = update_group(job, repo, targets).await?;
+    for target in targets {
+        // The previous owner has a snapshot of its newest backup, and the retention here must not delete that.
+        let newest = repo.latest(&target.volume).await?.filter(|newest| newest.cluster == target.cluster);
+        let pin = failback_pin_prefix(&target.cluster) + &target.volume;
+        repo.pin(&newest.as_ref().unwrap_or(target).id, &pin, "the base for the way back after a failover")
+            .await?;
+    }
+    let names = Vec::from_iter(volumes.iter().map(|volume| volume.name.as_str()));
+    let commit = volumes.iter().fold(Commit::new(), |commit, volume| commit.release(volume.id));
+    let commit =
+        commit.event("StandbyPromoted", &format!("Promoted {} from {}", names.join(", "), repo.name));
+    job.commit(forget(&job.daemon, commit, &repo.name, &names).await?).await
+}
+
+/// Returns a standby to its recovery point if an administrator has shrunk it, which a hold does not prevent.
+async fn undo_shrink(job: &Job, standby: &Standby, volume: &HeldVolume) -> Result<()> {
+    let size = volumes::show(&job.daemon, &volume.name).await?.size;
+    let is_larger_point = |snapshot: &v1::Snapshot| {
+        snapshot.size > size
+            && standby.point.as_ref().is_some_and(|point| point.snapshot == volumes::names(snapshot).1)
+    };
+    let snapshots = volumes::snapshots(&job.daemon, &volume.name).await?;
+    let Some(goal) = snapshots.into_iter().find(is_larger_point) else { return Ok(()) };
+    held::preserve(job, volume, "diverged").await?;
+    held::roll_back(job, volume, &goal).await
+}
+
+/// Undoes an update that is incomplete, or that the other members of its group have not completed.
+async fn undo_update(job: &Job, standby: &Standby, volume: &HeldVolume) -> Result<()> {
+    let daemon = &*job.daemon;
+    let Some(update) = &standby.update else { return undo_shrink(job, standby, volume).await };
+    let is_current = update.position == position(daemon, &volume.name).await?;
+    let snapshots = volumes::snapshots(daemon, &volume.name).await?;
+    let goal = match &standby.point {
+        Some(point) => snapshots.iter().find(|snapshot| volumes::names(snapshot).1 == point.snapshot),
+        None if is_current && update.from == Start::Zeroes => return held::discard(job, volume).await,
+        // Before the first recovery point, the newest snapshot has the contents that the volume was added with.
+        None => snapshots.last(),
+    };
+    let goal = goal.ok_or_else(|| {
+        Error::new(2852, exit::STATE, format!("standby {} is in the middle of an update", volume.name))
+            .cause("the snapshot of its previous contents was deleted or renamed")
+            .fix(format!("blockctl standby sync {}", volume.name))
+    })?;
+    let is_update = match snapshots.last().filter(|newest| is_update_snapshot(newest)) {
+        Some(newest) if !is_current => held::equals(daemon, volume, newest).await?,
+        _ => is_current,
+    };
+    if !is_update {
+        held::preserve(job, volume, "diverged").await?;
+    }
+    held::roll_back(job, volume, goal).await
+}
+
+/// Ends a standby without using its repository.
+async fn release(job: &Job, standby: &Stored<Standby>, is_promotion: bool) -> Result<()> {
+    let (daemon, name) = (&*job.daemon, &standby.name);
+    let volume = volumes::find(daemon, name).await?.filter(is_standby);
+    if is_promotion && (volume.is_none() || standby.value.point.is_none()) {
+        return Err(nothing_to_promote(name));
+    }
+    let mut commit = Commit::new();
+    if let Some(volume) = volume {
+        let volume =
+            volumes::hold(job, Commit::new(), (volume.id, name), STANDBY_HOLD, &hold_reason(name)).await?;
+        undo_update(job, &standby.value, &volume).await?;
+        commit = commit.release(volume.id);
+    }
+    commit = match is_promotion {
+        true => commit.warning("StandbyPromoted", &format!("Promoted {name} without a final update")),
+        false => commit.event("StandbyRemoved", &format!("Removed standby {name}")),
+    };
+    add_reports(
+        job,
+        vec![Report { volume: name.clone(), point: standby.value.point.clone(), downloaded_bytes: 0 }],
+    );
+    job.commit(forget(daemon, commit, &standby.value.repository, &[name]).await?).await
+}
+
+async fn release_all(job: &Job, names: &[String], is_promotion: bool) -> Result<()> {
+    let mut failures = Failures::default();
+    for standby in load_all(&job.daemon, names).await? {
+        failures.note(vec![standby.name.clone()], release(job, &standby, is_promotion).await)?;
+    }
+    failures.into_result(job, names.len())
+}
+
+pub async fn promote_offline(job: &Job, names: &[String]) -> Result<Outcome> {
+    release_all(job, names, true).await?;
+    let mut outcome =
+        outcome(job, |name, point| format!("Promoted {name} with {}", point.unwrap_or_default()));
+    outcome.message += "\nThe repository does not know of this. Once it is reachable, run: \
+                        blockctl backup create --take-over VOLUME...";
+    Ok(outcome)
+}
+
+pub async fn remove(job: &Job, names: &[String]) -> Result<Outcome> {
+    release_all(job, names, false).await?;
+    Ok(outcome(job, |name, point| match point {
+        Some(point) => format!("Removed standby {name}; the volume remains with {point}"),
+        None => format!("Removed standby {name}"),
+    }))
+}
+
+/// Records the failure of an update or a promotion, and forgets the standbys that could not take their volume.
+pub async fn clean_up(job: &Job, names: &[String], failure: Option<&Failure>) -> Result<()> {
+    let daemon = &*job.daemon;
+    let causes: Option<BTreeMap<String, String>> = job.recall("failures");
+    for Stored { name, value, .. } in load_all(daemon, names).await? {
+        if value.volume_id == 0 {
+            volumes::erase_created(job, &name).await?;
+        }
+        let is_taken = volumes::find(daemon, &name).await?.is_some_and(|volume| !is_standby(&volume));
+        let message = failure.and_then(|failure| {
+            causes.as_ref().map_or(Some(failure.to_string()), |all| all.get(&name).cloned())
+        });
+        if is_taken {
+            job.commit(forget(daemon, Commit::new(), &value.repository, &[&name]).await?).await?;
+        } else if let Some(message) = message {
+            let failure = Some(Incident { time_ms: daemon.now_ms(), message });
+            job.commit(edit(daemon, Commit::new(), &name, |standby| standby.failure = failure).await?)
+                .await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,385 @@
+//! Copies a snapshot into a repository, and a backup into a held volume.
+
+use crate::connection::Connection;
+use crate::repositories::Repo;
+use crate::volumes::{self, HeldVolume, VolumeSpec};
+use crate::{Daemon, Error, Job, Result};
+use api::v1;
+use backup::labels;
+use bytes::Bytes;
+use client::control::Rpc;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use nbd::wire::{allocation, changed};
+use proto::checksum::xxh3;
+use proto::exit;
+use repository::cluster::{CLUSTER_NAME, ENCRYPTED, VOLUME_SPEC};
+use repository::{BackupRequest, BoxFuture, Control, Manifest, RestoreOptions, Sink, Source};
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// The key in [`Manifest::properties`] of the volumes that were backed up as a group, with commas between them.
+pub const GROUP_MEMBERS: &str = "group_members";
+/// The key in [`Manifest::properties`] of the volume's ID in its cluster, which tells volumes of one name apart.
+pub const VOLUME_ID: &str = "volume_id";
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a restore flushes the volume and notes how far it has come.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
+const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
+/// The checkpoint of [`apply`]: what is being restored where, and the offset below which that is durable.
+const RESTORED: &str = "restored";
+
+/// Runs an operation on a repository, and reports the progress of its `control` as that of the task.
+pub async fn with_progress<T>(job: &Job, control: &Control, operation: impl Future<Output = T>) -> T {
+    let mut operation = std::pin::pin!(operation);
+    loop {
+        let result = tokio::time::timeout(PROGRESS_INTERVAL, &mut operation).await;
+        let progress = control.progress();
+        job.progress(progress.done, progress.total);
+        if let Ok(result) = result {
+            return result;
+        }
+    }
+}
+
+/// The options of [`back_up`].
+#[derive(Clone, Debug, Default)]
+pub struct BackupOptions {
+    /// The policy whose retention applies to the backup.
+    pub policy: Option<String>,
+    /// Whether to read all data, and to make a new backup even if the snapshot already has one.
+    pub full: bool,
+    /// The limit on the bytes per second. The default is that of the repository.
+    pub bwlimit: Option<u64>,
+    /// The volumes that are backed up together with this one, by which a standby knows when the group is complete.
+    pub members: Vec<String>,
+    /// Whether the snapshot was taken for this backup, so that it is the volume's newest state whatever the clocks say.
+    pub is_current: bool,
+}
+
+/// Returns the backup that a snapshot is labelled to equal, if that still exists.
+///
+/// # Errors
+///
+/// Fails if the repository cannot be reached.
+pub async fn backup_of(repo: &Repo, snapshot: &v1::Snapshot) -> Result<Option<Manifest>> {
+    let Some(id) = volumes::label(snapshot, &labels::equals_backup(&repo.name)) else { return Ok(None) };
+    match repo.manifest(id).await {
+        // A project's operators can set labels, and must not get at another volume's data in this way.
+        Ok(manifest) => Ok((manifest.volume == volumes::names(snapshot).0 && manifest.size == snapshot.size)
+            .then_some(manifest)),
+        Err(repository::Error::NoSuchBackup { .. } | repository::Error::DamagedBackup { .. }) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Returns the newest earlier snapshot that can be compared with `snapshot` and that has a backup, and that backup.
+async fn find_base(
+    daemon: &Daemon,
+    repo: &Repo,
+    snapshot: &v1::Snapshot,
+) -> Result<Option<(v1::Snapshot, String)>> {
+    for earlier in volumes::snapshots(daemon, volumes::names(snapshot).0).await?.into_iter().rev() {
+        if earlier.branch == snapshot.branch
+            && earlier.generation < snapshot.generation
+            && let Some(manifest) = backup_of(repo, &earlier).await?
+        {
+            return Ok(Some((earlier, manifest.id)));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns whether the snapshot's name still refers to the same snapshot. NBD and labels go by names.
+async fn is_unchanged(daemon: &Daemon, snapshot: &v1::Snapshot) -> Result<bool> {
+    let (volume, name) = volumes::names(snapshot);
+    match volumes::snapshot(daemon, volume, name).await {
+        Err(error) if error.is_not_found() => Ok(false),
+        current => Ok(current?.id == snapshot.id),
+    }
+}
+
+/// Returns whether an existing snapshot must not become the volume's newest backup, which standbys and restores use.
+async fn is_outdated(repo: &Repo, snapshot: &v1::Snapshot, time: u64) -> Result<bool> {
+    let is_older_than_it_seems = volumes::label(snapshot, labels::RECALLED).is_some()
+        || volumes::label(snapshot, labels::HELD) == Some(labels::SAFETY);
+    Ok(is_older_than_it_seems
+        || repo.latest(volumes::names(snapshot).0).await?.is_some_and(|newest| newest.time > time))
+}
+
+/// Backs up a sealed snapshot, and labels it as equal to the backup. Only the changes are read if an earlier snapshot
+/// has such a label. If the snapshot already has a backup, that is returned.
+///
+/// The caller should then call [`Repo::refresh_catalog`].
+///
+/// # Errors
+///
+/// Fails if the snapshot cannot be read, the repository cannot be written, or another cluster owns the volume's name.
+pub async fn back_up(
+    job: &Job,
+    repo: &Repo,
+    snapshot: &v1::Snapshot,
+    options: &BackupOptions,
+) -> Result<Manifest> {
+    let (daemon, (volume, name)) = (&*job.daemon, volumes::names(snapshot));
+    if !options.full
+        && let Some(manifest) = backup_of(repo, snapshot).await?
+    {
+        return Ok(manifest);
+    }
+    job.step(format!("backing up {volume}"));
+    let base = if options.full { None } else { find_base(daemon, repo, snapshot).await? };
+    let (source, base) = SnapshotSource::open(daemon, snapshot, base).await?;
+    let spec = volumes::describe(daemon, volume).await?;
+    let mut properties = BTreeMap::from([
+        (CLUSTER_NAME.to_owned(), repo.cluster_name.clone()),
+        (VOLUME_ID.to_owned(), volumes::show(daemon, volume).await?.id.to_string()),
+        (VOLUME_SPEC.to_owned(), serde_json::json!(spec).to_string()),
+    ]);
+    properties.extend(spec.encrypted.then(|| (ENCRYPTED.to_owned(), "true".to_owned())));
+    properties
+        .extend((options.members.len() > 1).then(|| (GROUP_MEMBERS.to_owned(), options.members.join(","))));
+    let time = (snapshot.created_ms + daemon.clock_offset_ms()) / 1000;
+    let request = BackupRequest {
+        volume: volume.into(),
+        size: snapshot.size,
+        time,
+        snapshot: name.into(),
+        cluster: repo.cluster.clone(),
+        policy: options.policy.clone(),
+        group: (snapshot.group != 0).then(|| name.to_owned()),
+        properties,
+        base,
+        resume: Some(job.tag()),
+        historical: !options.is_current && is_outdated(repo, snapshot, time).await?,
+    };
+    let control = repo.control(options.bwlimit);
+    let manifest = with_progress(job, &control, repo.backup(&request, &source, &control)).await?;
+    drop(source);
+    let key = labels::equals_backup(&repo.name);
+    match volumes::label_snapshot(daemon, snapshot, &[(&key, &manifest.id)], &[]).await {
+        Ok(()) if !is_unchanged(daemon, snapshot).await? => {
+            let _ = volumes::label_snapshot(daemon, snapshot, &[], &[&key]).await;
+        }
+        Err(error) if !error.is_temporary() => tracing::warn!(%error, "the snapshot cannot serve as a base"),
+        result => result?,
+    }
+    Ok(manifest)
+}
+
+/// Returns what a backup records about its volume.
+#[must_use]
+pub fn spec_of(manifest: &Manifest) -> VolumeSpec {
+    let spec = manifest.properties.get(VOLUME_SPEC).and_then(|json| serde_json::from_str(json).ok());
+    VolumeSpec { encrypted: manifest.properties.contains_key(ENCRYPTED), ..spec.unwrap_or_default() }
+}
+
+/// A connection has only one metadata context, so the changes need a second one.
+struct SnapshotSource {
+    data: Connection,
+    changes: Option<Connection>,
+}
+
+impl SnapshotSource {
+    /// Also returns the ID of the base's backup, if the base is usable.
+    async fn open(
+        daemon: &Daemon,
+        snapshot: &v1::Snapshot,
+        base: Option<(v1::Snapshot, String)>,
+    ) -> Result<(SnapshotSource, Option<String>)> {
+        let (volume, name) = volumes::names(snapshot);
+        let export = format!("{volume}@{name}");
+        let data = Connection::open(daemon, &export, allocation::NAME).await?;
+        let (mut changes, mut base_id) = (None, None);
+        if let Some((base, id)) = base {
+            let context = format!("{}{}", changed::PREFIX, volumes::names(&base).1);
+            let connection = Connection::open(daemon, &export, &context).await?;
+            if connection.has_context && is_unchanged(daemon, &base).await? {
+                (changes, base_id) = (Some(connection), Some(id));
+            }
+        }
+        if !is_unchanged(daemon, snapshot).await? || data.size != snapshot.size {
+            let message = format!("snapshot {export} was deleted during its backup");
+            return Err(Error::new(2829, exit::CONFLICT, message).fix("run the backup again"));
+        }
+        Ok((SnapshotSource { data, changes }, base_id))
+    }
+}
+
+impl Source for SnapshotSource {
+    fn read(&self, offset: u64, length: usize) -> BoxFuture<'_, io::Result<Bytes>> {
+        Box::pin(self.data.read(offset, length))
+    }
+
+    fn allocated(&self, range: Range<u64>) -> BoxFuture<'_, io::Result<Vec<Range<u64>>>> {
+        Box::pin(self.data.ranges(range, |flags| flags & u64::from(allocation::ZERO) == 0))
+    }
+
+    fn changed(&self, range: Range<u64>) -> BoxFuture<'_, io::Result<Vec<Range<u64>>>> {
+        match &self.changes {
+            Some(changes) => {
+                Box::pin(changes.ranges(range, |flags| flags & u64::from(changed::CHANGED) != 0))
+            }
+            None => Box::pin(async move { Ok(vec![range]) }),
+        }
+    }
+}
+
+/// The contents of a volume before [`apply`] first writes to it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Contents<'a> {
+    /// Only zeroes, like a new volume.
+    Zeroes,
+    /// Exactly the backup with this ID, followed by zeroes. Only the difference is written.
+    Backup(&'a str),
+    /// Anything. Every byte is written or zeroed.
+    Unknown,
+}
+
+/// What [`apply`] has done in this attempt.
+#[derive(Clone, Copy, Debug)]
+pub struct Applied {
+    /// The bytes that were written to the volume.
+    pub written_bytes: u64,
+    /// The bytes that were downloaded.
+    pub downloaded_bytes: u64,
+    /// The sum of the checksums of all writes.
+    checksum: u64,
+}
+
+struct VolumeSink {
+    connection: Connection,
+    checksum: AtomicU64,
+}
+
+impl Sink for VolumeSink {
+    fn write(&self, offset: u64, data: Bytes) -> BoxFuture<'_, io::Result<()>> {
+        self.checksum.fetch_add(xxh3(offset, &data), Ordering::Relaxed);
+        Box::pin(self.connection.write(offset, data))
+    }
+
+    fn zero(&self, offset: u64, length: u64) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(self.connection.zero(offset, length))
+    }
+
+    fn flush(&self) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(self.connection.flush())
+    }
+}
+
+/// Makes the start of a held volume equal to a backup, flushes it, and disconnects. The volume must be at least as
+/// large as the backup.
+///
+/// A later attempt of the same task continues where this one stopped, if it passes the same arguments and the volume
+/// was not rolled back. After any other interruption, the volume's contents are [`Contents::Unknown`].
+///
+/// # Errors
+///
+/// Fails if the backup is damaged or gone, if the repository or the volume is unavailable, or if the hold's ticket has
+/// been replaced.
+pub async fn apply(
+    job: &Job,
+    repo: &Repo,
+    manifest: &Manifest,
+    volume: &HeldVolume,
+    contents: Contents<'_>,
+    bwlimit: Option<u64>,
+) -> Result<Applied> {
+    let daemon = &*job.daemon;
+    let what = format!(
+        "{} over {contents:?} on branch {}",
+        manifest.id,
+        volumes::show(daemon, &volume.name).await?.branch
+    );
+    let start = job
+        .recall::<(String, u64)>(RESTORED)
+        .filter(|(noted, _)| *noted == what)
+        .map_or(0, |(_, start)| start);
+    job.step(format!("restoring {}", volume.name));
+    job.remember(RESTORED, (&what, start)).await?;
+    let connection = Connection::open(daemon, &volume.export(), allocation::NAME).await?;
+    if connection.size < manifest.size {
+        let message = format!("volume {} is smaller than backup {}", volume.name, manifest.id);
+        return Err(Error::new(2826, exit::STATE, message).temporary());
+    }
+    let sink = VolumeSink { connection, checksum: AtomicU64::new(0) };
+    let base = if let Contents::Backup(id) = contents { Some(id.to_owned()) } else { None };
+    let options = RestoreOptions { base, overwrite: contents == Contents::Unknown, start };
+    let control = repo.control(bwlimit);
+    let checkpoints = async {
+        loop {
+            tokio::time::sleep(CHECKPOINT_INTERVAL).await;
+            let done = control.progress().done.max(start);
+            if let Err(error) = sink.flush().await {
+                // A later flush would not cover the writes that this one has lost.
+                return repository::Error::Sink { reason: error.to_string() };
+            }
+            job.note(RESTORED, (&what, done));
+        }
+    };
+    let result = tokio::select! {
+        result = with_progress(job, &control, repo.restore(&manifest.id, &sink, &options, &control)) => result,
+        error = checkpoints => Err(error),
+    };
+    if result.as_ref().is_err_and(|error| error.damage().is_some()) {
+        repo.note_damage(daemon, std::slice::from_ref(&manifest.id), &[]).await?;
+    }
+    result?;
+    job.note(RESTORED, (&what, manifest.size));
+    let (progress, checksum) = (control.progress(), sink.checksum.load(Ordering::Relaxed));
+    drop(sink);
+    wait_until_detached(daemon, &volume.name).await?;
+    Ok(Applied { written_bytes: progress.processed, downloaded_bytes: progress.transferred, checksum })
+}
+
+/// Gives the session time to close cleanly. If it does not, the next change of the hold ends it.
+pub(crate) async fn wait_until_detached(daemon: &Daemon, volume: &str) -> Result<()> {
+    let request = v1::WaitVolumeRequest { name: volume.into(), state: "detached".into(), timeout_ms: 1000 };
+    let start = Instant::now();
+    while !daemon.control.call(request.clone(), Rpc::wait_volume).await?.reached
+        && start.elapsed() < DETACH_TIMEOUT
+    {}
+    Ok(())
+}
+
+/// Reads back what one uninterrupted [`apply`] has written to a new volume, and compares the checksums.
+pub(crate) async fn read_back(
+    job: &Job,
+    repo: &Repo,
+    manifest: &Manifest,
+    volume: &HeldVolume,
+    applied: &Applied,
+) -> Result<()> {
+    job.step(format!("checking {}", volume.name));
+    let reader = repo.reader(&manifest.id, None).await?;
+    let (extents, chunk) = (reader.block_status(0, manifest.size).await?, reader.chunk_size());
+    let connection = Connection::open(&job.daemon, &volume.export(), allocation::NAME).await?;
+    let stored = extents.iter().filter(|extent| extent.allocated);
+    let offsets =
+        stored.flat_map(|extent| (0..extent.length.div_ceil(chunk)).map(move |i| extent.offset + i * chunk));
+    let read = async |offset: u64| {
+        let length = usize::try_from(chunk.min(manifest.size - offset)).map_err(io::Error::other)?;
+        let data = connection.read(offset, length).await?;
+        job.progress(offset, manifest.size);
+        io::Result::Ok(xxh3(offset, &data))
+    };
+    let sums = stream::iter(offsets).map(&read).buffered(8);
+    let checksum = sums.try_fold(0_u64, |sum, next| async move { Ok(sum.wrapping_add(next)) }).await;
+    let unreadable = |error: io::Error| {
+        Error::new(2829, exit::FAILURE, format!("cannot read volume {}", volume.name))
+            .cause(error.to_string())
+    };
+    if checksum.map_err(|error| unreadable(error).temporary())? != applied.checksum {
+        return Err(Error::new(
+            2837,
+            exit::FAILURE,
+            format!("the restored volume differs from backup {}", manifest.id),
+        )
+        .cause("the cluster did not return the data that was written to it")
+        .fix("blockctl doctor"));
+    }
+    drop(connection);
+    wait_until_detached(&job.daemon, &volume.name).await
+}

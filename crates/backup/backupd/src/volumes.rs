@@ -1,0 +1,353 @@
+//! The requests about volumes and snapshots that tasks share.
+
+use crate::{Daemon, Error, Job, Result};
+use api::{dry_run, v1};
+use backup::labels;
+use client::control::{ControlError, Rpc, request_id};
+use client::records::Commit;
+use proto::exit;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, HashMap};
+use std::time::{Duration, Instant};
+
+/// The timeout of requests that wait for a seal or for a new volume's replicas.
+const SLOW_TIMEOUT: Duration = Duration::from_secs(60);
+/// The checkpoint with the ID of the volume that a task has created.
+const CREATED: &str = "created_volume";
+
+/// Returns all volumes, without those in the trash.
+///
+/// # Errors
+///
+/// Like every function of this module, fails if metad is unreachable or refuses a request.
+pub async fn list(daemon: &Daemon) -> Result<Vec<v1::VolumeSummary>> {
+    Ok(daemon.control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes)
+}
+
+/// Returns the volume with this name, if there is one.
+pub async fn find(daemon: &Daemon, name: &str) -> Result<Option<v1::VolumeSummary>> {
+    Ok(list(daemon).await?.into_iter().find(|volume| volume.name == name))
+}
+
+/// Returns the details of a volume, which must exist.
+pub async fn show(daemon: &Daemon, name: &str) -> Result<v1::Volume> {
+    let request = v1::ShowVolumeRequest { name: name.into(), ..Default::default() };
+    Ok(daemon.control.call(request, Rpc::show_volume).await?.volume.unwrap_or_default())
+}
+
+/// Returns the sealed snapshots of a volume, oldest first.
+pub async fn snapshots(daemon: &Daemon, volume: &str) -> Result<Vec<v1::Snapshot>> {
+    let request = v1::ListSnapshotsRequest { volume: volume.into() };
+    let mut snapshots = daemon.control.call(request, Rpc::list_snapshots).await?.snapshots;
+    snapshots.retain(|snapshot| snapshot.sealed);
+    snapshots.sort_by_key(|snapshot| (snapshot.created_ms, snapshot.generation));
+    Ok(snapshots)
+}
+
+/// Returns one snapshot, which must exist.
+pub async fn snapshot(daemon: &Daemon, volume: &str, name: &str) -> Result<v1::Snapshot> {
+    let name = Some(v1::SnapshotName { volume: volume.into(), snapshot: name.into() });
+    Ok(daemon.control.call(v1::ShowSnapshotRequest { name }, Rpc::show_snapshot).await?)
+}
+
+/// Returns the name of a snapshot's volume, and its own.
+#[must_use]
+pub fn names(snapshot: &v1::Snapshot) -> (&str, &str) {
+    snapshot.name.as_ref().map_or(("", ""), |name| (&name.volume, &name.snapshot))
+}
+
+/// Returns the value of a snapshot's label.
+#[must_use]
+pub fn label<'a>(snapshot: &'a v1::Snapshot, key: &str) -> Option<&'a str> {
+    snapshot.labels.iter().find(|label| label.key == key).map(|label| label.value.as_str())
+}
+
+fn to_labels(labels: &[(&str, &str)]) -> Vec<v1::Label> {
+    labels.iter().map(|(key, value)| v1::Label { key: (*key).into(), value: (*value).into() }).collect()
+}
+
+/// Snapshots `volumes` at the same instant. A held volume needs the label [`labels::HELD`].
+pub async fn create_snapshots(
+    daemon: &Daemon,
+    volumes: &[String],
+    name: &str,
+    labels: &[(&str, &str)],
+) -> Result<Vec<v1::Snapshot>> {
+    let names =
+        volumes.iter().map(|volume| v1::SnapshotName { volume: volume.clone(), snapshot: name.into() });
+    let request = v1::CreateSnapshotsRequest {
+        names: names.collect(),
+        labels: to_labels(labels),
+        request_id: request_id(),
+        ..Default::default()
+    };
+    let created = daemon.control.with_timeout(SLOW_TIMEOUT).call(request, Rpc::create_snapshots).await;
+    // A volume that is busy or degraded now may accept a snapshot soon.
+    let is_transient = |error: &Error| {
+        [exit::FAILURE, exit::STATE].contains(&error.failure().exit) && error.failure().code != 2812
+    };
+    let classify = |error: Error| if is_transient(&error) { error.temporary() } else { error };
+    Ok(created.map_err(|error| classify(error.into()))?.snapshots)
+}
+
+/// Sets and removes labels of a snapshot.
+pub async fn label_snapshot(
+    daemon: &Daemon,
+    snapshot: &v1::Snapshot,
+    set: &[(&str, &str)],
+    remove: &[&str],
+) -> Result<()> {
+    let request = v1::LabelSnapshotRequest {
+        name: snapshot.name.clone(),
+        set: to_labels(set),
+        remove: remove.iter().map(ToString::to_string).collect(),
+        request_id: request_id(),
+    };
+    Ok(daemon.control.call(request, Rpc::label_snapshot).await.map(drop)?)
+}
+
+/// Deletes a snapshot. Returns false if metad refuses, as it does for one that is protected, has clones or is gone.
+pub async fn try_delete_snapshot(daemon: &Daemon, snapshot: &v1::Snapshot) -> Result<bool> {
+    let request = v1::DeleteSnapshotRequest { name: snapshot.name.clone(), request_id: request_id() };
+    match daemon.control.call(request, Rpc::delete_snapshot).await {
+        Err(ControlError::Refused(_)) => Ok(false),
+        result => Ok(result.map(|_| true)?),
+    }
+}
+
+/// The settings of a volume that a backup records, so that a restore can create one like it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeSpec {
+    /// The size of its chunks in bytes, or 0 for the default.
+    pub chunk_bytes: u64,
+    /// Its minimum number of in-sync replicas, or 0 for the default.
+    pub min_in_sync: u32,
+    /// Whether every write is flushed.
+    pub write_through: bool,
+    /// Whether writes fail while it is degraded.
+    pub fail_when_degraded: bool,
+    /// Whether it is encrypted.
+    pub encrypted: bool,
+    /// Its class, and the properties that were set on the volume itself.
+    pub properties: BTreeMap<String, String>,
+    /// Its labels.
+    pub labels: BTreeMap<String, String>,
+}
+
+/// Describes an existing volume.
+pub async fn describe(daemon: &Daemon, name: &str) -> Result<VolumeSpec> {
+    let volume = show(daemon, name).await?;
+    let request = v1::GetPropertiesRequest { name: name.into() };
+    let mut properties = daemon.control.call(request, Rpc::get_properties).await?.properties;
+    // A restored volume does not expire.
+    properties.retain(|property| match property.key.as_str() {
+        "expires" | "encryption" => false,
+        "class" => property.value != "none",
+        _ => property.source == "local",
+    });
+    let has_own_copies = properties.iter().any(|property| property.key == "copies");
+    Ok(VolumeSpec {
+        chunk_bytes: volume.chunk_bytes,
+        min_in_sync: if has_own_copies { volume.min_in_sync } else { 0 },
+        write_through: volume.write_through,
+        fail_when_degraded: !volume.wait_when_degraded,
+        encrypted: !volume.key.is_empty(),
+        properties: properties.into_iter().map(|property| (property.key, property.value)).collect(),
+        labels: volume.labels.into_iter().collect(),
+    })
+}
+
+/// A volume that this attempt of a task may write to.
+#[derive(Clone)]
+pub struct HeldVolume {
+    /// Its ID.
+    pub id: u64,
+    /// Its name.
+    pub name: String,
+    /// The ticket of its hold.
+    pub ticket: u64,
+}
+
+impl HeldVolume {
+    /// Returns the name under which the holder opens it over NBD.
+    #[must_use]
+    pub fn export(&self) -> String {
+        format!("{}:{:016x}", self.name, self.ticket)
+    }
+}
+
+/// Holds a volume with a new ticket, which disconnects any previous holder. `commit` is sent with it.
+pub async fn hold(
+    job: &Job,
+    commit: Commit,
+    (id, name): (u64, &str),
+    kind: &str,
+    reason: &str,
+) -> Result<HeldVolume> {
+    let ticket = platform::random_u64().map_err(|error| Error::io("the random source", &error))?;
+    job.commit(commit.hold(id, kind, reason, ticket)).await?;
+    Ok(HeldVolume { id, name: name.into(), ticket })
+}
+
+/// The arguments of [`create_held`].
+pub struct NewVolume<'a> {
+    /// Its name.
+    pub name: &'a str,
+    /// Its size in bytes.
+    pub size: u64,
+    /// Its settings. The properties that this cluster refuses are left out. Encryption never is.
+    pub spec: &'a VolumeSpec,
+    /// Properties that replace those of `spec`, and that are never left out.
+    pub overrides: &'a BTreeMap<String, String>,
+    /// The kind of its hold.
+    pub kind: &'a str,
+    /// The reason of its hold.
+    pub reason: &'a str,
+}
+
+/// Creates a volume that reads as zeroes, holds it, and waits until it is ready. A later attempt of the same task gets
+/// the same volume, with whatever was written to it. [`omitted_properties`] tells which properties it lacks.
+pub async fn create_held(job: &Job, new: &NewVolume<'_>) -> Result<HeldVolume> {
+    let (daemon, name) = (&*job.daemon, new.name);
+    let id = match (created_volume(job, name).await?, job.recall::<u64>(CREATED)) {
+        (Some(volume), _) => volume.id,
+        (None, None) => create(job, new).await?,
+        (None, Some(_)) => {
+            let message = format!("volume {name} was deleted while it was being written");
+            return Err(Error::new(2826, exit::CONFLICT, message).fix("run the command again"));
+        }
+    };
+    job.note(CREATED, id);
+    let held = hold(job, Commit::new(), (id, name), new.kind, new.reason).await?;
+    if find(daemon, name).await?.is_some_and(|volume| was_used(&volume)) {
+        job.commit(Commit::new().release(id)).await?;
+        return Err(Error::new(2826, exit::CONFLICT, format!("a guest has attached the new volume {name}"))
+            .cause("it did so before the volume was put on hold, so the volume was left as it is")
+            .fix("stop that guest, and delete the volume or choose another name"));
+    }
+    let labels = new.spec.labels.clone().into_iter().filter(|(key, _)| key != labels::CREATED_BY).collect();
+    let config =
+        v1::VolumeConfig { labels, remove_labels: vec![labels::CREATED_BY.into()], ..Default::default() };
+    let request = v1::SetVolumeRequest {
+        name: name.into(),
+        request_id: request_id(),
+        config: Some(config),
+        ..Default::default()
+    };
+    daemon.control.call(request, Rpc::set_volume).await?;
+    wait_until_ready(daemon, name).await?;
+    Ok(held)
+}
+
+/// Lets a task that creates several volumes call [`create_held`] for `name`, once it is done with the previous one.
+pub async fn forget_other_created(job: &Job, name: &str) -> Result<()> {
+    if job.recall::<String>("created_name").as_deref() == Some(name) {
+        return Ok(());
+    }
+    job.note(CREATED, ());
+    job.remember("created_name", name).await
+}
+
+/// Returns the properties, as `KEY=VALUE`, that [`create_held`] has left out.
+#[must_use]
+pub fn omitted_properties(job: &Job) -> Vec<String> {
+    job.recall("omitted_properties").unwrap_or_default()
+}
+
+/// Waits until all replicas of a volume exist, and a change of its size is complete.
+pub async fn wait_until_ready(daemon: &Daemon, name: &str) -> Result<()> {
+    let request = v1::WaitVolumeRequest { name: name.into(), state: "ready".into(), timeout_ms: 1000 };
+    let start = Instant::now();
+    while !daemon.control.call(request.clone(), Rpc::wait_volume).await?.reached {
+        if start.elapsed() > SLOW_TIMEOUT {
+            let error = Error::new(2826, exit::STATE, format!("volume {name} did not become ready"));
+            return Err(error.fix("blockctl cluster status").temporary());
+        }
+    }
+    Ok(())
+}
+
+/// Erases the volume that [`create_held`] has created for this task, and returns whether there was one. A volume
+/// that a guest has used is never erased. After the first attempt, the volume goes to the trash instead.
+pub async fn erase_created(job: &Job, name: &str) -> Result<bool> {
+    let Some(volume) = created_volume(job, name).await?.filter(|volume| !was_used(volume)) else {
+        return Ok(false);
+    };
+    let request = v1::DeleteVolumeRequest {
+        name: name.into(),
+        // Only the task's own connection can be attached to a held volume.
+        force: volume.hold.map(|_| format!("task {} has ended", job.id())).unwrap_or_default(),
+        request_id: request_id(),
+        with_snapshots: true,
+        // A later attempt may follow a restore of the metadata, which has forgotten the volume's guests.
+        now: job.task().claims == 1,
+        despite_clones: false,
+    };
+    Ok(job.daemon.control.call(request, Rpc::delete_volume).await.map(|_| true)?)
+}
+
+/// Lets [`create_held`] create another volume, after the task has erased the first.
+pub fn forget_created(job: &Job) {
+    job.note(CREATED, ());
+}
+
+fn was_used(volume: &v1::VolumeSummary) -> bool {
+    volume.usage.as_ref().is_some_and(|usage| usage.last_used_ms != 0)
+}
+
+/// Returns the volume `name` if this task has created it.
+pub async fn created_volume(job: &Job, name: &str) -> Result<Option<v1::VolumeSummary>> {
+    let is_ours = |volume: &v1::VolumeSummary| {
+        volume.labels.get(labels::CREATED_BY) == Some(&job.tag())
+            || (volume.hold.is_some() && job.recall(CREATED) == Some(volume.id))
+    };
+    Ok(find(&job.daemon, name).await?.filter(is_ours))
+}
+
+async fn create(job: &Job, new: &NewVolume<'_>) -> Result<u64> {
+    let NewVolume { spec, overrides, .. } = *new;
+    let request = |properties: &BTreeMap<String, String>| {
+        let has_own_copies = properties.contains_key("copies") && !overrides.contains_key("copies");
+        let encryption = spec.encrypted.then(|| ("encryption".to_owned(), "on".to_owned()));
+        let properties: HashMap<_, _> =
+            properties.clone().into_iter().chain(encryption).chain(overrides.clone()).collect();
+        let labels = [(labels::CREATED_BY.to_owned(), job.tag())].into();
+        v1::CreateVolumeRequest {
+            name: new.name.into(),
+            size: new.size,
+            chunk_bytes: spec.chunk_bytes,
+            min_in_sync: if has_own_copies { spec.min_in_sync } else { 0 },
+            write_through: spec.write_through,
+            fail_when_degraded: spec.fail_when_degraded,
+            config: Some(v1::VolumeConfig { properties, labels, ..Default::default() }),
+            request_id: request_id(),
+            ..Default::default()
+        }
+    };
+    let (mut accepted, mut omitted) = (spec.properties.clone(), Vec::new());
+    if !would_create(&job.daemon, request(&accepted)).await? {
+        // This may be another cluster, which lacks a class, a pool or enough nodes.
+        accepted.clear();
+        for (key, value) in &spec.properties {
+            accepted.insert(key.clone(), value.clone());
+            if !would_create(&job.daemon, request(&accepted)).await? {
+                accepted.remove(key);
+                omitted.push(format!("{key}={value}"));
+            }
+        }
+    }
+    job.remember("omitted_properties", omitted).await?;
+    Ok(job.daemon.control.call(request(&accepted), Rpc::create_volume).await?.id)
+}
+
+async fn would_create(daemon: &Daemon, request: v1::CreateVolumeRequest) -> Result<bool> {
+    let run = platform::random_u128().map_err(|error| Error::io("the random source", &error))?;
+    let dry = async |rpc: &mut Rpc, request: v1::CreateVolumeRequest| {
+        dry_run::outcome(rpc.create_volume(dry_run::request(request, Some(run))).await)
+    };
+    match daemon.control.call(request, dry).await {
+        Err(ControlError::Refused(_)) => Ok(false),
+        result => Ok(result.map(|_| true)?),
+    }
+}

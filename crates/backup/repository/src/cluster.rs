@@ -1,0 +1,240 @@
+//! Finds, describes and verifies the backups in a repository, in the terms of a cluster.
+//!
+//! The backup daemon uses this module, and so does `blockctl` when there is no cluster. Both therefore accept the same
+//! names for a backup, and report the same errors.
+
+use crate::{Control, Depth, Error, Key, Location, Manifest, Repository, Result};
+use backup::{CatalogEntry, Failure, METADATA_PREFIX, RepositoryConfig, RepositorySecret};
+use proto::exit;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// The key in [`Manifest::properties`] of the cluster's name. [`Manifest::cluster`] is the cluster's ID.
+pub const CLUSTER_NAME: &str = "cluster_name";
+/// The key in [`Manifest::properties`] that is present if the volume was encrypted.
+pub const ENCRYPTED: &str = "encrypted";
+/// The key in [`Manifest::properties`] of the volume's settings and labels, in JSON.
+pub const VOLUME_SPEC: &str = "volume";
+/// The most damaged backups that a [`Verification`] lists. It must fit into a record.
+pub const DAMAGED_MAX: usize = 200;
+
+/// Returns the location and the key of a repository.
+///
+/// # Errors
+///
+/// Fails if the key is empty.
+pub fn access(config: &RepositoryConfig, secret: &RepositorySecret) -> Result<(Location, Key)> {
+    let unless_empty = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+    let location = Location {
+        url: config.url.clone(),
+        endpoint: config.endpoint.clone(),
+        region: config.region.clone(),
+        access_key_id: unless_empty(&secret.access_key_id),
+        secret_access_key: unless_empty(&secret.secret_access_key),
+        ca_pem: config.ca_pem.clone(),
+        allow_http: config.allow_http,
+    };
+    Ok((location, Key::new(&secret.key)?))
+}
+
+/// Gives an error its code, and separates its advice from its message.
+#[must_use]
+pub fn failure(error: &Error) -> Failure {
+    let (code, exit) = match error {
+        Error::Invalid(_) => (2821, exit::USAGE),
+        Error::NoRepository { .. } => (2821, exit::NOT_FOUND),
+        Error::AlreadyExists { .. } | Error::NotEmpty { .. } => (2821, exit::CONFLICT),
+        Error::UnsupportedFormat { .. } => (2821, exit::PRECONDITION),
+        Error::WrongKey { .. } => (2822, exit::PERMISSION),
+        Error::Storage { .. } => (2823, exit::FAILURE),
+        Error::Denied { .. } => (2823, exit::PERMISSION),
+        Error::NoSuchBackup { .. } | Error::BeingDeleted { .. } => (2824, exit::NOT_FOUND),
+        Error::Damaged(_)
+        | Error::DamagedBackup { .. }
+        | Error::PruneBlocked { .. }
+        | Error::DamagedBatch(_) => (2825, exit::FAILURE),
+        Error::Pinned { .. } => (2827, exit::STATE),
+        Error::NotOwner { .. } => (2828, exit::CONFLICT),
+        Error::Source { .. } | Error::Sink { .. } => (2829, exit::FAILURE),
+        Error::Fenced { .. } | Error::Cancelled => (2832, exit::FAILURE),
+    };
+    let text = error.to_string();
+    let (message, advice) = text.rsplit_once(". ").unwrap_or((&text, ""));
+    let mut letters = advice.chars();
+    let fix = match error {
+        Error::NotOwner { volume, .. } => {
+            format!("if this cluster has replaced that one, run: blockctl backup create {volume} --take-over")
+        }
+        _ => letters.next().map(|first| first.to_ascii_lowercase()).into_iter().chain(letters).collect(),
+    };
+    Failure { code, exit, message: message.into(), cause: String::new(), fix }
+}
+
+/// Describes a backup.
+#[must_use]
+pub fn entry(manifest: &Manifest, pinned: bool) -> CatalogEntry {
+    CatalogEntry {
+        id: manifest.id.clone(),
+        volume: manifest.volume.clone(),
+        snapshot: manifest.snapshot.clone(),
+        cluster: manifest.properties.get(CLUSTER_NAME).unwrap_or(&manifest.cluster).clone(),
+        policy: manifest.policy.clone().unwrap_or_default(),
+        taken_ms: manifest.time.saturating_mul(1000),
+        size: manifest.size,
+        read_bytes: manifest.bytes_read,
+        uploaded_bytes: manifest.bytes_uploaded,
+        encrypted: manifest.properties.contains_key(ENCRYPTED),
+        pinned,
+    }
+}
+
+/// Describes the backups of one volume, or all, by volume and from old to new. Also returns the IDs of the backups
+/// whose manifest is corrupt.
+///
+/// # Errors
+///
+/// Fails if the repository cannot be read.
+pub async fn entries(
+    repository: &Repository,
+    volume: Option<&str>,
+) -> Result<(Vec<CatalogEntry>, Vec<String>)> {
+    let listing = repository.list(volume).await?;
+    let pinned: BTreeSet<String> = repository.pins().await?.into_iter().map(|pin| pin.backup).collect();
+    let entries = listing.backups.iter().map(|manifest| entry(manifest, pinned.contains(&manifest.id)));
+    Ok((entries.collect(), listing.unreadable.into_iter().map(|damaged| damaged.backup).collect()))
+}
+
+/// Returns whether `name` has the form of a backup's ID.
+#[must_use]
+pub fn is_id(name: &str) -> bool {
+    let is_hex =
+        |text: &str, length| text.len() == length && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    name.split_once('-').is_some_and(|(volume, random)| is_hex(volume, 6) && is_hex(random, 16))
+}
+
+/// Returns whether `name` is the backup's ID, its `VOLUME` or `VOLUME@SNAPSHOT`, or `.metadata` for a backup of any
+/// cluster's metadata.
+#[must_use]
+pub fn is_named(backup: &CatalogEntry, name: &str) -> bool {
+    [&backup.id, &backup.volume].iter().any(|own| *own == name)
+        || name.split_once('@') == Some((&backup.volume, &backup.snapshot))
+        || (name == METADATA_PREFIX && backup.volume.starts_with(METADATA_PREFIX))
+}
+
+async fn named(repository: &Repository, name: &str) -> Result<crate::Listing> {
+    let volume = name.split('@').next().filter(|volume| *volume != METADATA_PREFIX);
+    let mut listing = repository.list(volume).await?;
+    listing.backups.retain(|manifest| is_named(&entry(manifest, false), name));
+    Ok(listing)
+}
+
+/// Returns the newest backup with this name, in the sense of [`is_named`].
+///
+/// # Errors
+///
+/// Fails if there is none. It also fails if a backup that might be newer is unreadable, because an older one must not
+/// be restored unnoticed.
+pub async fn find(repository: &Repository, name: &str) -> Result<Manifest> {
+    if is_id(name) {
+        return repository.manifest(name).await;
+    }
+    let mut listing = named(repository, name).await?;
+    let volumes: BTreeSet<&str> = listing.backups.iter().map(|manifest| manifest.volume.as_str()).collect();
+    if volumes.len() > 1 {
+        let volumes = Vec::from_iter(volumes).join(", ");
+        return Err(Error::Invalid(format!(
+            "the repository holds the metadata of several clusters. Name one of {volumes}"
+        )));
+    }
+    if let Some(damaged) = listing.unreadable.pop()
+        && let Some(damage) = damaged.damage.into_iter().next()
+    {
+        return Err(Error::DamagedBackup { backup: damaged.backup, damage });
+    }
+    listing.backups.pop().ok_or_else(|| Error::NoSuchBackup { backup: name.into() })
+}
+
+/// The result of [`verify`].
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Verification {
+    /// The number of intact backups.
+    pub intact: usize,
+    /// The number of damaged backups.
+    pub damaged_count: usize,
+    /// The first [`DAMAGED_MAX`] of them.
+    pub damaged: Vec<Damaged>,
+    /// The problems of the repository itself.
+    pub problems: Vec<String>,
+    /// The bytes that were downloaded.
+    pub read_bytes: u64,
+}
+
+/// A backup that cannot be restored completely.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Damaged {
+    /// Its ID.
+    pub backup: String,
+    /// Its volume. Empty if the manifest is damaged.
+    pub volume: String,
+    /// The first damaged object that it needs, and how many more there are.
+    pub problem: String,
+}
+
+impl Verification {
+    /// Returns whether nothing is damaged.
+    #[must_use]
+    pub fn is_ok(&self) -> bool {
+        self.damaged_count == 0 && self.problems.is_empty()
+    }
+}
+
+/// Verifies all backups with this name, or all. Also returns the IDs of those that are intact.
+///
+/// # Errors
+///
+/// Fails if no backup has the name, or if the repository cannot be read. Damage is not an error.
+pub async fn verify(
+    repository: &Repository,
+    name: Option<&str>,
+    quick: bool,
+    control: &Control,
+) -> Result<(Verification, Vec<String>)> {
+    let ids = match name {
+        None => None,
+        Some(id) if is_id(id) => Some(vec![id.to_owned()]),
+        Some(name) => {
+            let listing = named(repository, name).await?;
+            let unreadable = listing.unreadable.into_iter().map(|damaged| damaged.backup);
+            let ids =
+                Vec::from_iter(listing.backups.into_iter().map(|manifest| manifest.id).chain(unreadable));
+            if ids.is_empty() {
+                return Err(Error::NoSuchBackup { backup: name.into() });
+            }
+            Some(ids)
+        }
+    };
+    let report = repository
+        .verify(ids.as_deref(), if quick { Depth::Existence } else { Depth::Data }, control)
+        .await?;
+    let describe = |damaged: &crate::DamagedBackup| {
+        let first = damaged.damage.first().map(ToString::to_string).unwrap_or_default();
+        let more = damaged.damage.len().saturating_sub(1);
+        Damaged {
+            backup: damaged.backup.clone(),
+            volume: damaged.volume.clone().unwrap_or_default(),
+            problem: if more == 0 { first } else { format!("{first}, and {more} more objects are damaged") },
+        }
+    };
+    let verification = Verification {
+        intact: report.intact.len(),
+        damaged_count: report.damaged.len(),
+        damaged: report.damaged.iter().take(DAMAGED_MAX).map(describe).collect(),
+        problems: report
+            .config
+            .iter()
+            .map(|damage| format!("{damage}; replace it with its other copy"))
+            .collect(),
+        read_bytes: report.bytes_read,
+    };
+    Ok((verification, report.intact))
+}

@@ -1,0 +1,346 @@
+//! The handlers of [`AccessOp`], and the attribution of events to their callers.
+
+use super::web::WebOp;
+use super::{
+    Access, AccessEvent, AccessOp, AccessRefusal, Applicant, Enrolled, EnrolledMetad, JoinToken, REVOKED_KEY,
+    RotationStep, StoredAuthority, TokenHash, User, UserRole,
+};
+use crate::api::admin::AdminResponse;
+use crate::api::answer::Response;
+use crate::api::command::{Command, Op};
+use crate::api::refusal::{AdminRefusal, ObjectKind};
+use crate::api::validate::check_name;
+use crate::state::MetaState;
+use crate::state::apply::Decision;
+use crate::state::catalog::{CatalogRefusal, Owner};
+use crate::state::event::EventKind;
+use crate::state::rows::Key;
+use proto::NodeId;
+use tenancy::roles::Rights;
+
+/// The number of tokens that are kept. Beyond it, the one that expires first is dropped.
+const TOKENS_MAX: usize = 1000;
+
+impl MetaState {
+    /// Returns the cluster's authorities and the holders of its certificates.
+    pub fn access(&self) -> &Access {
+        &self.access
+    }
+
+    /// Makes `metad` the only metad of a new or restored state, and revokes all others and all tokens.
+    /// `authority` is used only if the state has none. The caller must store all rows.
+    pub fn found(&mut self, id: u64, metad: EnrolledMetad, authority: StoredAuthority) {
+        let access = &mut self.access;
+        if access.authorities.is_empty() {
+            access.authorities.push(authority);
+        }
+        access.tokens.clear();
+        access.removed_metads.extend(std::mem::take(&mut access.metads).into_values().map(|old| old.key));
+        access.metads.insert(id, metad);
+        access.last_metad = access.last_metad.max(id);
+    }
+
+    /// Returns whether an unknown node may have been added after the backup that was restored.
+    pub fn may_rejoin(&self, node: NodeId) -> bool {
+        !self.nodes.contains_key(&node) && self.is_lost_node_id(node) && !self.access.is_removed_node(node)
+    }
+
+    pub(crate) fn revoke_node(&mut self, node: NodeId) {
+        self.access.removed_nodes.insert(node);
+        self.mark_dirty(Key::Access);
+    }
+
+    pub(crate) fn dispatch_access(&mut self, at: u64, op: &AccessOp) -> Decision {
+        let event = match op {
+            AccessOp::Enroll { token, key, applicant } => {
+                return self.apply_enroll(at, token, *key, applicant).map(AdminResponse::Enrolled);
+            }
+            AccessOp::Web(op) => return self.apply_web(at, op),
+            AccessOp::TokenCreate { hash, ttl_ms, node_only } => {
+                Some(self.apply_token_create(at, *hash, *ttl_ms, *node_only))
+            }
+            AccessOp::MetadMove { id, address } => {
+                let metad = self.access.metads.get_mut(id).ok_or(AccessRefusal::NoMetad { id: *id })?;
+                address.clone_into(&mut metad.address);
+                Some(AccessEvent::MetadMoved { id: *id, address: address.clone() })
+            }
+            AccessOp::MetadRemove { id } => {
+                let metad = self.access.metads.remove(id).ok_or(AccessRefusal::NoMetad { id: *id })?;
+                self.access.removed_metads.insert(metad.key);
+                Some(AccessEvent::MetadRemoved { id: *id, name: metad.name })
+            }
+            AccessOp::UserCreate { name, user, replace } => {
+                Some(self.apply_user_create(name, user, *replace)?)
+            }
+            AccessOp::UserDelete { name } => Some(self.apply_user_delete(name)?),
+            AccessOp::Grant { volume, user, read_only } => {
+                self.apply_grant(volume, user, Some(*read_only))?
+            }
+            AccessOp::Revoke { volume, user } => self.apply_grant(volume, user, None)?,
+            AccessOp::NodeRevoke { name } => Some(self.apply_node_revoke(name)?),
+            AccessOp::TokensCancel => {
+                self.access.cancel_tokens();
+                Some(AccessEvent::TokensCancelled)
+            }
+            AccessOp::Rotate(step) => self.access.rotate(step),
+            AccessOp::Log(event) => Some(event.clone()),
+        };
+        if let Some(event) = event {
+            self.mark_dirty(Key::Access);
+            self.log_event(at, EventKind::Access(event));
+        }
+        Ok(AdminResponse::Done)
+    }
+
+    fn apply_token_create(&mut self, at: u64, hash: TokenHash, ttl_ms: u64, node_only: bool) -> AccessEvent {
+        let uptime_ms = self.uptime_ms();
+        let tokens = &mut self.access.tokens;
+        tokens.retain(|_, token| token.is_current(at, uptime_ms));
+        if tokens.len() >= TOKENS_MAX
+            && let Some((&first, _)) = tokens.iter().min_by_key(|(_, token)| token.expires_uptime_ms)
+        {
+            tokens.remove(&first);
+        }
+        let (expires_ms, expires_uptime_ms) = (at.saturating_add(ttl_ms), uptime_ms.saturating_add(ttl_ms));
+        tokens.entry(hash).or_insert(JoinToken { expires_ms, expires_uptime_ms, node_only, used: None });
+        AccessEvent::TokenCreated { ttl_ms, node_only }
+    }
+
+    fn apply_enroll(
+        &mut self,
+        at: u64,
+        hash: &TokenHash,
+        key: u128,
+        applicant: &Applicant,
+    ) -> Result<Enrolled, AdminRefusal> {
+        if !self.access.accepts_token(hash, key, at, self.uptime_ms()) {
+            return Err(AdminRefusal::BadToken);
+        }
+        let token = self.access.tokens[hash].clone();
+        let enrolled = match (token.used, applicant) {
+            // A retry changes nothing, so that one token cannot add several daemons with one key.
+            (Some((_, enrolled @ Enrolled::Node(id))), Applicant::Node { .. }) if self.has_key(id, key) => {
+                return Ok(enrolled);
+            }
+            (Some((_, enrolled @ Enrolled::Metad(id))), Applicant::Metad { .. })
+                if self.access.metads.get(&id).is_some_and(|metad| metad.key == key) =>
+            {
+                return Ok(enrolled);
+            }
+            (Some(_), _) => return Err(AdminRefusal::BadToken),
+            (None, Applicant::Node { .. }) => Enrolled::Node(self.enroll_node(at, key, applicant)?),
+            (None, Applicant::Metad { .. }) if token.node_only => return Err(AccessRefusal::NodeOnly.into()),
+            (None, Applicant::Metad { id, name, address, returning }) => {
+                let metad = EnrolledMetad { name: name.clone(), address: address.clone(), key };
+                Enrolled::Metad(self.access.enroll_metad(*id, metad, *returning)?)
+            }
+        };
+        self.access.tokens.insert(*hash, JoinToken { used: Some((key, enrolled)), ..token });
+        self.mark_dirty(Key::Access);
+        let event = match enrolled {
+            Enrolled::Node(id) => AccessEvent::NodeEnrolled { name: self.node_name(id) },
+            Enrolled::Metad(id) => {
+                AccessEvent::MetadEnrolled { id, name: self.access.metads[&id].name.clone() }
+            }
+        };
+        self.log_event(at, EventKind::Access(event));
+        Ok(enrolled)
+    }
+
+    fn has_key(&self, node: NodeId, key: u128) -> bool {
+        self.nodes.get(&node).is_some_and(|row| row.identity == key)
+    }
+
+    fn enroll_node(&mut self, at: u64, key: u128, applicant: &Applicant) -> Result<NodeId, AdminRefusal> {
+        let Applicant::Node { id, name, zone, address, process } = applicant.clone() else {
+            unreachable!("the caller matched the variant")
+        };
+        // The applicant has not proved that it holds the key, so it must not change an enrolled node.
+        if let Some(known) = id.or_else(|| self.node_named(&name)).filter(|id| self.has_key(*id, key)) {
+            return Ok(known);
+        }
+        let identity = key;
+        let response = self.dispatch_op(
+            at,
+            &match id {
+                None => Op::NodeAdd { name, zone, address, identity },
+                Some(node) if self.may_rejoin(node) => {
+                    Op::NodeRejoin { node, name, zone, address, identity, process }
+                }
+                Some(node) => Op::NodeRegister { node, zone, address, identity, process: Default::default() },
+            },
+        );
+        match response {
+            Response::Admin(Ok(AdminResponse::NodeAdded { node, .. })) => Ok(node),
+            Response::Admin(Err(refusal)) => Err(refusal),
+            _ => unreachable!("these operations add a node or are refused"),
+        }
+    }
+
+    fn apply_user_create(
+        &mut self,
+        name: &str,
+        user: &User,
+        replace: bool,
+    ) -> Result<AccessEvent, AdminRefusal> {
+        check_name(name)?;
+        self.check_rights(&user.role.rights())?;
+        let replaced = self.access.users.contains_key(name);
+        if replaced && !replace {
+            return Err(AccessRefusal::UserExists { name: name.into() }.into());
+        }
+        if self.access.users.insert(name.into(), user.clone()).is_some_and(|old| old.role == UserRole::Admin)
+        {
+            self.access.cancel_tokens();
+        }
+        Ok(AccessEvent::UserCreated { name: name.into(), role: user.role.clone(), replaced })
+    }
+
+    fn apply_user_delete(&mut self, name: &str) -> Result<AccessEvent, AdminRefusal> {
+        let user =
+            self.access.users.remove(name).ok_or_else(|| AccessRefusal::NoUser { name: name.into() })?;
+        self.access.grants.remove(name);
+        if user.role == UserRole::Admin {
+            self.access.cancel_tokens();
+        }
+        Ok(AccessEvent::UserDeleted { name: name.into() })
+    }
+
+    /// Refuses rights in a project that does not exist, because a later project of that name would inherit them.
+    pub(super) fn check_rights(&self, rights: &Rights) -> Result<(), AdminRefusal> {
+        match rights.project.clone().filter(|project| self.project(project).is_none()) {
+            Some(name) => Err(CatalogRefusal::NotFound { owner: Owner::Project, name }.into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Deletes the users and the API tokens of a project that is being deleted.
+    pub(crate) fn revoke_project_members(&mut self, at: u64, project: &str) {
+        let is_member = |rights: &Rights| rights.project.as_deref() == Some(project);
+        let users = self.access.users.iter().filter(|(_, user)| is_member(&user.role.rights()));
+        let users = users.map(|(name, _)| AccessOp::UserDelete { name: name.clone() });
+        let tokens = self.web.tokens.iter().filter(|(_, token)| is_member(&token.rights));
+        let tokens = tokens.map(|(name, _)| AccessOp::Web(WebOp::TokenRevoke { name: name.clone() }));
+        for op in Vec::from_iter(users.chain(tokens)) {
+            self.dispatch_access(at, &op).expect("the user or token exists");
+        }
+    }
+
+    fn apply_node_revoke(&mut self, name: &str) -> Result<AccessEvent, AdminRefusal> {
+        let id = self.node_named(name);
+        let Some((id, node)) = id.and_then(|id| Some((id, self.nodes.get_mut(&id)?))) else {
+            return Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: name.into() });
+        };
+        node.identity = REVOKED_KEY;
+        self.mark_dirty(Key::Node(id));
+        self.access.cancel_tokens();
+        Ok(AccessEvent::NodeRevoked { name: name.into() })
+    }
+
+    /// Names the command's caller in the events after number `last`. A change that has logged no event gets a
+    /// generic one, so that no change is anonymous.
+    pub(crate) fn attribute_events(&mut self, command: &Command, response: &Response, last: u64) {
+        let Some(caller) = &command.caller else { return };
+        if self.header.last_event == last
+            && matches!(response, Response::Admin(Ok(_)))
+            && let Some(action) = self.describe_request(&command.op)
+        {
+            self.log_event(command.at_ms, EventKind::Access(AccessEvent::Requested { action }));
+        }
+        for (_, event) in self.events.range_mut(last + 1..) {
+            event.caller = Some(caller.clone());
+        }
+    }
+
+    /// Describes an operation as a noun phrase. Returns `None` for routine ones that have changed nothing.
+    fn describe_request(&self, op: &Op) -> Option<String> {
+        Some(match op {
+            // A node registers all its drives and slices whenever it mounts one. Level 2 logs each time.
+            Op::Pools(crate::pools::PoolOp::Register(_))
+                if self.level() >= proto::compat::FeatureLevel::SHARDS =>
+            {
+                return None;
+            }
+            Op::NodeRegister { .. }
+            | Op::NodeBuild { .. }
+            | Op::DriveAdd { .. }
+            | Op::Access(_)
+            | Op::AuditAppend(_)
+            | Op::Catalog(_)
+            | Op::Records(_)
+            | Op::Provision { .. } => {
+                return None;
+            }
+            Op::SnapshotCreate { items, .. } => {
+                let names =
+                    items.iter().map(|item| format!("{}@{}", self.branch_name(item.branch), item.name));
+                format!("snapshot {}", names.collect::<Vec<_>>().join(", "))
+            }
+            Op::SnapshotLabel { branch, name, .. } => {
+                format!("new labels for snapshot {}@{name}", self.branch_name(*branch))
+            }
+            Op::Flatten { branch, .. } => format!("flattening of volume {}", self.branch_name(*branch)),
+            Op::JobCancel { job } => format!("cancellation of job {job}"),
+            Op::Balance => "a balance job".into(),
+            other => {
+                let text = format!("{other:?}");
+                format!("the operation {}", text.split([' ', '(']).next().unwrap_or_default())
+            }
+        })
+    }
+}
+
+impl Access {
+    /// Used tokens stay, so that an enrollment whose response was lost can still be retried.
+    fn cancel_tokens(&mut self) {
+        self.tokens.retain(|_, token| token.used.is_some());
+    }
+
+    fn enroll_metad(
+        &mut self,
+        id: Option<u64>,
+        metad: EnrolledMetad,
+        returning: bool,
+    ) -> Result<u64, AdminRefusal> {
+        if let Some((id, _)) = self.metads.iter().find(|(_, known)| known.key == metad.key) {
+            return Ok(*id);
+        }
+        if returning || self.is_removed_metad(metad.key) {
+            return Err(AccessRefusal::MetadWasRemoved.into());
+        }
+        check_name(&metad.name)?;
+        let id = id.unwrap_or(self.next_metad_id());
+        let conflicts = |(other, known): &(&u64, &EnrolledMetad)| {
+            **other == id || known.name == metad.name || known.address == metad.address
+        };
+        if let Some((id, known)) = self.metads.iter().find(conflicts) {
+            let (name, address) = (known.name.clone(), known.address.clone());
+            return Err(AccessRefusal::MetadExists { id: *id, name, address }.into());
+        }
+        self.metads.insert(id, metad);
+        self.last_metad = self.last_metad.max(id);
+        Ok(id)
+    }
+
+    /// Returns `None` if the step is not the next one, as with a retry.
+    fn rotate(&mut self, step: &RotationStep) -> Option<AccessEvent> {
+        match (step, self.authorities.len(), self.signing) {
+            (RotationStep::Trust(authority), 1, _) => {
+                self.authorities.push(authority.clone());
+                Some(AccessEvent::AuthorityAdded)
+            }
+            (RotationStep::Sign, 2, 0) => {
+                self.signing = 1;
+                // Their holders would accept only the old authority.
+                self.tokens.clear();
+                Some(AccessEvent::AuthoritySwitched)
+            }
+            (RotationStep::Retire, 2, 1) => {
+                self.authorities.remove(0);
+                self.signing = 0;
+                Some(AccessEvent::AuthorityRetired)
+            }
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! The volumes that users may open with NBD over TCP. The nodes enforce the grants.
+
+use super::{AccessEvent, AccessRefusal, User};
+use crate::api::admin::AdminResponse;
+use crate::api::answer::Response;
+use crate::api::command::Command;
+use crate::api::refusal::{AdminRefusal, ObjectKind};
+use crate::state::MetaState;
+use crate::state::rows::Key;
+use proto::VolumeId;
+use proto::access::{AccessList, Grant, UserAccess};
+use proto::names::project_of;
+use std::collections::BTreeMap;
+use tenancy::roles::Role;
+use tenancy::roles::table::OPEN_WITHOUT_GRANT;
+
+impl MetaState {
+    /// Sets whether the user's grant is read-only, or with `None` removes it. Returns an event if that is a change.
+    pub(super) fn apply_grant(
+        &mut self,
+        volume: &str,
+        user: &str,
+        read_only: Option<bool>,
+    ) -> Result<Option<AccessEvent>, AdminRefusal> {
+        let (volume, user) = (volume.to_owned(), user.to_owned());
+        let Some((id, _)) = self.volume_named(&volume) else {
+            return Err(AdminRefusal::NotFound { noun: ObjectKind::Volume, name: volume });
+        };
+        if !self.access.users.contains_key(&user) {
+            return Err(AccessRefusal::NoUser { name: user }.into());
+        }
+        let grants = &mut self.access.grants;
+        Ok(match read_only {
+            Some(read_only) => {
+                let before = grants.entry(user.clone()).or_default().insert(id, read_only);
+                (before != Some(read_only)).then_some(AccessEvent::Granted { volume, user, read_only })
+            }
+            None => {
+                let before = grants.get_mut(&user).and_then(|grants| grants.remove(&id));
+                before.map(|_| AccessEvent::Revoked { volume, user })
+            }
+        })
+    }
+
+    /// Grants a new volume to the provisioner that has created it.
+    pub(crate) fn grant_to_creator(&mut self, command: &Command, response: &Response) {
+        if let Response::Admin(Ok(AdminResponse::VolumeCreated { volume })) = response
+            && let Some(name) = command.caller.as_deref().and_then(|caller| caller.strip_prefix("user/"))
+            && self.access.users.get(name).is_some_and(|user| user.role.rights().role == Role::Provisioner)
+        {
+            self.access.grants.entry(name.into()).or_default().insert(*volume, false);
+            self.mark_dirty(Key::Access);
+        }
+    }
+
+    /// Removes the grants for an erased volume.
+    pub(crate) fn forget_grants(&mut self, volume: VolumeId) {
+        if self.access.grants.values_mut().filter_map(|grants| grants.remove(&volume)).count() > 0 {
+            self.mark_dirty(Key::Access);
+        }
+    }
+
+    /// Returns the users that have a grant for the volume, each with whether it is read-only.
+    pub fn grants_for(&self, volume: VolumeId) -> Vec<(String, bool)> {
+        self.access
+            .grants
+            .iter()
+            .filter_map(|(user, grants)| Some((user.clone(), *grants.get(&volume)?)))
+            .collect()
+    }
+
+    /// Returns the volumes that a user may open, each with whether it may only read.
+    fn effective_grants(&self, name: &str, user: &User) -> BTreeMap<VolumeId, bool> {
+        let (mut grants, rights) =
+            (self.access.grants.get(name).cloned().unwrap_or_default(), user.role.rights());
+        if let Some(project) = rights.project.as_deref().filter(|_| rights.role == Role::Provisioner) {
+            // It received most of its grants by creating the volumes, so an administrator would not think of revoking them.
+            let project_of = |volume: &VolumeId| project_of(&self.volumes.get(volume)?.name);
+            grants.retain(|volume, _| project_of(volume) == Some(project));
+        }
+        if let Some(project) = rights.project.as_ref().filter(|_| rights.allow(OPEN_WITHOUT_GRANT)) {
+            grants.extend(self.volumes_of_project(project).map(|volume| (volume, false)));
+        }
+        grants
+    }
+
+    /// Returns the nodes and users whose connections a node accepts.
+    pub fn access_list(&self) -> AccessList {
+        let grant = |(volume, read_only): (VolumeId, bool)| {
+            Some(Grant { volume, name: self.volumes.get(&volume)?.name.clone(), read_only })
+        };
+        let user = |(name, user): (&String, &User)| {
+            let grants = self.effective_grants(name, user).into_iter().filter_map(grant).collect();
+            UserAccess { name: name.clone(), key: user.key, grants }
+        };
+        AccessList {
+            nodes: self.nodes.iter().map(|(id, node)| (*id, node.identity)).collect(),
+            removed: self.access.removed_nodes.clone(),
+            users: self.access.users.iter().map(user).collect(),
+        }
+    }
+}

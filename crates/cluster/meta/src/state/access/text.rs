@@ -1,0 +1,203 @@
+//! The events and refusals that concern access to the cluster, and their wording.
+
+use super::UserRole;
+use super::web::WebEvent;
+use crate::api::refusal::AdminRefusal;
+use crate::state::settings::format_ms;
+use proto::exit;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use tenancy::roles::Rights;
+
+/// An event that concerns access. Variants are stored by position, so new ones go at the end.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the `Display` implementation describes each variant")]
+pub enum AccessEvent {
+    TokenCreated { ttl_ms: u64, node_only: bool },
+    NodeEnrolled { name: String },
+    MetadEnrolled { id: u64, name: String },
+    MetadPromoted { id: u64 },
+    MetadDemoted { id: u64 },
+    MetadMoved { id: u64, address: String },
+    MetadRemoved { id: u64, name: String },
+    UserCreated { name: String, role: UserRole, replaced: bool },
+    UserDeleted { name: String },
+    AuthorityAdded,
+    AuthoritySwitched,
+    AuthorityRetired,
+    Requested { action: String },
+    Granted { volume: String, user: String, read_only: bool },
+    Revoked { volume: String, user: String },
+    NodeRevoked { name: String },
+    TokensCancelled,
+    Web(WebEvent),
+}
+
+impl AccessEvent {
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            AccessEvent::TokenCreated { .. } => "TokenCreated",
+            AccessEvent::NodeEnrolled { .. } => "NodeEnrolled",
+            AccessEvent::MetadEnrolled { .. } => "MetadEnrolled",
+            AccessEvent::MetadPromoted { .. } => "MetadPromoted",
+            AccessEvent::MetadDemoted { .. } => "MetadDemoted",
+            AccessEvent::MetadMoved { .. } => "MetadMoved",
+            AccessEvent::MetadRemoved { .. } => "MetadRemoved",
+            AccessEvent::UserCreated { .. } => "UserCreated",
+            AccessEvent::UserDeleted { .. } => "UserDeleted",
+            AccessEvent::AuthorityAdded => "AuthorityAdded",
+            AccessEvent::AuthoritySwitched => "AuthoritySwitched",
+            AccessEvent::AuthorityRetired => "AuthorityRetired",
+            AccessEvent::Requested { .. } => "Requested",
+            AccessEvent::Granted { .. } => "VolumeGranted",
+            AccessEvent::Revoked { .. } => "VolumeRevoked",
+            AccessEvent::NodeRevoked { .. } => "NodeRevoked",
+            AccessEvent::TokensCancelled => "TokensCancelled",
+            AccessEvent::Web(event) => event.name(),
+        }
+    }
+}
+
+impl fmt::Display for AccessEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            AccessEvent::TokenCreated { ttl_ms, node_only } => {
+                let kind = if *node_only { "node-only join token" } else { "join token" };
+                write!(f, "Created a {kind} that is valid for {}", format_ms(*ttl_ms))
+            }
+            AccessEvent::NodeEnrolled { name } => write!(f, "Enrolled node {name} with a join token"),
+            AccessEvent::MetadEnrolled { id, name } => {
+                write!(f, "Enrolled metad {id} on {name} with a join token")
+            }
+            AccessEvent::MetadPromoted { id } => write!(f, "Metad {id} is now a voter"),
+            AccessEvent::MetadDemoted { id } => write!(f, "Metad {id} is no longer a voter"),
+            AccessEvent::MetadMoved { id, address } => write!(f, "Metad {id} has moved to {address}"),
+            AccessEvent::MetadRemoved { id, name } => write!(f, "Removed metad {id} on {name}"),
+            AccessEvent::UserCreated { name, role, replaced: false } => {
+                write!(f, "Created user {name} with role {}", role.rights().describe())
+            }
+            AccessEvent::UserCreated { name, role, replaced: true } => {
+                write!(f, "Replaced the certificate of user {name}, with role {}", role.rights().describe())
+            }
+            AccessEvent::UserDeleted { name } => write!(f, "Deleted user {name}"),
+            AccessEvent::AuthorityAdded => f.write_str("Created a new certificate authority"),
+            AccessEvent::AuthoritySwitched => f.write_str("Switched to the new certificate authority"),
+            AccessEvent::AuthorityRetired => f.write_str("Retired the old certificate authority"),
+            AccessEvent::Requested { action } => write!(f, "Requested {action}"),
+            AccessEvent::Granted { volume, user, read_only } => {
+                write!(
+                    f,
+                    "Granted volume {volume} to user {user}{}",
+                    if *read_only { " (read-only)" } else { "" }
+                )
+            }
+            AccessEvent::Revoked { volume, user } => write!(f, "Revoked volume {volume} from user {user}"),
+            AccessEvent::NodeRevoked { name } => write!(f, "Revoked the certificate of node {name}"),
+            AccessEvent::TokensCancelled => f.write_str("Cancelled all unused join tokens"),
+            AccessEvent::Web(event) => event.fmt(f),
+        }
+    }
+}
+
+/// The reason why a change of access was refused. Variants are stored by position, so new ones go at the end.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
+pub enum AccessRefusal {
+    /// A metad has presented a node-only token.
+    NodeOnly,
+    /// This enrolled metad has the same ID, name or address as the applicant.
+    MetadExists { id: u64, name: String, address: String },
+    /// The applicant was enrolled before, but no longer is.
+    MetadWasRemoved,
+    /// No metad has this ID.
+    NoMetad { id: u64 },
+    /// A user has this name.
+    UserExists { name: String },
+    /// No user has this name.
+    NoUser { name: String },
+    /// An API token has this name.
+    ApiTokenExists { name: String },
+    /// No API token has this name.
+    NoApiToken { name: String },
+    /// The rights of `caller` do not include `action`, which is a phrase such as `erase data`.
+    Forbidden { caller: String, rights: Rights, action: String },
+}
+
+impl From<AccessRefusal> for AdminRefusal {
+    fn from(refusal: AccessRefusal) -> AdminRefusal {
+        AdminRefusal::Access(refusal)
+    }
+}
+
+impl AccessRefusal {
+    /// Builds the refusal for a caller whose rights do not include `action`.
+    pub fn forbidden(caller: &str, rights: &Rights, action: &str) -> AccessRefusal {
+        AccessRefusal::Forbidden { caller: caller.into(), rights: rights.clone(), action: action.into() }
+    }
+
+    /// Returns the error code and the exit code.
+    pub(crate) fn codes(&self) -> (u16, u8) {
+        match self {
+            AccessRefusal::NodeOnly => (1003, exit::PERMISSION),
+            AccessRefusal::Forbidden { .. } => (2101, exit::PERMISSION),
+            AccessRefusal::MetadExists { .. } => (2104, exit::CONFLICT),
+            AccessRefusal::MetadWasRemoved => (2102, exit::PERMISSION),
+            AccessRefusal::NoMetad { .. } => (1905, exit::NOT_FOUND),
+            AccessRefusal::UserExists { .. } | AccessRefusal::ApiTokenExists { .. } => (1008, exit::CONFLICT),
+            AccessRefusal::NoUser { .. } | AccessRefusal::NoApiToken { .. } => (1007, exit::NOT_FOUND),
+        }
+    }
+
+    /// Returns the message, the cause and the remedy.
+    pub(crate) fn text(&self) -> (String, &'static str, String) {
+        match self {
+            AccessRefusal::Forbidden { caller, rights, action } => (
+                format!("{caller} ({}) may not {action}", rights.describe()),
+                "the role does not permit this",
+                match &rights.project {
+                    Some(project) => format!("ask an administrator; the role covers only volumes named {project}/NAME"),
+                    None => "ask an administrator; docs/guides/roles.md lists what each role may do".into(),
+                },
+            ),
+            AccessRefusal::NodeOnly => (
+                "The join token cannot enroll a metad".into(),
+                "it was created with --node-only",
+                "create another token: blockctl cluster token".into(),
+            ),
+            AccessRefusal::MetadExists { id, name, address } => (
+                format!("Metad {id} is already enrolled as {name} at {address}"),
+                "each metad needs its own ID, host name and address",
+                format!(
+                    "choose another --node-name or --address; or, if this host replaces {name}, first run blockctl \
+                     cluster leave --id {id} and blockctl node readmit {name}"
+                ),
+            ),
+            AccessRefusal::MetadWasRemoved => (
+                "This metad no longer belongs to the cluster".into(),
+                "it was removed, or the metadata was restored on another metad",
+                "if the host was removed, run blockctl node reset; otherwise empty metad's state_dir. Then join again".into(),
+            ),
+            AccessRefusal::NoMetad { id } => (
+                format!("Metad {id} not found"),
+                "no metad is enrolled with this ID",
+                "blockctl cluster metads".into(),
+            ),
+            AccessRefusal::UserExists { name } => (
+                format!("User {name} already exists"),
+                "user names must be unique",
+                "to give the user a new certificate, add --replace".into(),
+            ),
+            AccessRefusal::NoUser { name } => {
+                (format!("User {name} not found"), "no user has this name", "blockctl user list".into())
+            }
+            AccessRefusal::ApiTokenExists { name } => (
+                format!("Token {name} already exists"),
+                "token names must be unique",
+                "choose another name, or add --replace to revoke the existing token".into(),
+            ),
+            AccessRefusal::NoApiToken { name } => {
+                (format!("Token {name} not found"), "no token has this name", "blockctl token list".into())
+            }
+        }
+    }
+}

@@ -1,0 +1,327 @@
+//! `blockd-map serve`, the server of the mapping service.
+
+use super::{Call, Device, Error, ErrorKind, Info, MapRequest, State};
+use crate::commands::{self, Mapping, Status};
+use crate::directory::{ignore_missing, is_valid_name};
+use crate::program::wait_until;
+use crate::published::{self, Claimant, NOT_FOUND, NOT_PUBLISHED, Store};
+use crate::record::{Options, Problem, Published, Snapshot};
+use anyhow::{Context, anyhow, ensure};
+use api::v1::BlockdStatusRequest;
+use api::v1::blockd_admin_client::BlockdAdminClient;
+use client::control::DEFAULT_TIMEOUT;
+use serde_json::{Value, json};
+use std::fs::{self, Permissions};
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::fd::FromRawFd;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tonic::transport::Endpoint;
+
+/// The longest request in bytes. A credential has a few thousand.
+const REQUEST_MAX: u64 = 1 << 20;
+/// How long a client may take to send its request, and to read the response.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The limit for asking blockd its name, and for asking metad about an existing device.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a mapper may take to report that it is fenced, after it has failed a request for that reason.
+const FENCE_GRACE: Duration = Duration::from_secs(2);
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+type Result<T> = std::result::Result<T, Error>;
+
+/// The mapping service. All its paths must be absolute.
+#[derive(Clone, Debug)]
+pub struct Server {
+    /// The admin socket of this host's blockd, which need not exist. The mappings are recorded beside it.
+    pub admin_socket: PathBuf,
+    /// The directory for the credential.
+    pub state_dir: PathBuf,
+    /// The directory for the links to the devices.
+    pub link_dir: PathBuf,
+}
+
+fn bind(path: &Path) -> anyhow::Result<UnixListener> {
+    ensure!(UnixStream::connect(path).is_err(), "another process is listening there");
+    fs::create_dir_all(path.parent().unwrap_or(path))?;
+    if path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket()) {
+        ignore_missing(fs::remove_file(path))?;
+    }
+    let listener = UnixListener::bind(path)?;
+    fs::set_permissions(path, Permissions::from_mode(0o600))?;
+    Ok(listener)
+}
+
+fn inherit() -> anyhow::Result<UnixListener> {
+    let descriptor = sd_notify::listen_fds()?.next();
+    let descriptor = descriptor.context("there is no socket: give --socket, or start blockd-mapd.socket")?;
+    // SAFETY: systemd has opened the descriptor for this process, and `listen_fds` yields it only once.
+    Ok(unsafe { UnixListener::from_raw_fd(descriptor) })
+}
+
+fn block_on<T>(
+    future: impl Future<Output = std::result::Result<T, Problem>>,
+) -> std::result::Result<T, Problem> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(anyhow::Error::from)?.block_on(future)
+}
+
+impl Server {
+    /// Serves calls on `socket`, or else on the socket that systemd has passed, until the process is killed.
+    ///
+    /// # Errors
+    /// Fails if it cannot listen.
+    pub fn run(&self, socket: Option<&Path>) -> anyhow::Result<std::convert::Infallible> {
+        let listener = match socket {
+            Some(path) => bind(path).with_context(|| format!("cannot listen on {}", path.display()))?,
+            None => inherit()?,
+        };
+        platform::notify_ready();
+        loop {
+            let server = self.clone();
+            let started = listener
+                .accept()
+                .and_then(|(stream, _)| std::thread::Builder::new().spawn(move || server.respond(&stream)));
+            if let Err(error) = started {
+                tracing::warn!(%error, "cannot accept a call");
+                std::thread::sleep(ACCEPT_RETRY_INTERVAL);
+            }
+        }
+    }
+
+    fn respond(&self, mut stream: &UnixStream) -> io::Result<()> {
+        stream.set_read_timeout(Some(CLIENT_TIMEOUT))?;
+        stream.set_write_timeout(Some(CLIENT_TIMEOUT))?;
+        let mut line = String::new();
+        if BufReader::new(stream.take(REQUEST_MAX)).read_line(&mut line)? == 0 {
+            return Ok(());
+        }
+        let call = serde_json::from_str(&line).map_err(|error| {
+            let message = format!("the mapping service does not understand the call: {error}");
+            Error::new(ErrorKind::Other, message + "; upgrade the blockd package on this host")
+        });
+        let result = call.and_then(|call| self.execute(call));
+        if let Err(error) = &result {
+            tracing::warn!(%error, "a call has failed");
+        }
+        stream.write_all((serde_json::to_string(&result)? + "\n").as_bytes())
+    }
+
+    fn execute(&self, call: Call) -> Result<Value> {
+        let failed = |verb: &'static str, volume: &str| {
+            let prefix = format!("cannot {verb} {volume}");
+            move |error: Error| Error { message: format!("{prefix}: {error}"), ..error }
+        };
+        Ok(match call {
+            Call::SetCredential { files } => {
+                json!(
+                    self.store()
+                        .save(&files)
+                        .map_err(|error| Error::new(ErrorKind::Other, format!("{error:#}")))?
+                )
+            }
+            Call::Info => json!(self.info()?),
+            Call::Map(request) => json!(self.map(&request).map_err(failed("map", &request.volume))?),
+            Call::Get { volume } => json!(self.get(&volume).map_err(failed("look up", &volume))?),
+            Call::Resize { volume, size } => {
+                json!(self.resize(&volume, size).map_err(failed("resize", &volume))?)
+            }
+            Call::Unmap { volume, force } => {
+                json!(self.unmap(&volume, force).map_err(failed("unmap", &volume))?)
+            }
+        })
+    }
+
+    fn store(&self) -> Store {
+        Store(self.state_dir.join("credential"))
+    }
+
+    fn has_blockd(&self) -> bool {
+        UnixStream::connect(&self.admin_socket).is_ok()
+    }
+
+    fn info(&self) -> Result<Info> {
+        let version = env!("CARGO_PKG_VERSION").into();
+        // An orchestrator keeps the response, so a node must not pass for another kind of host while blockd restarts.
+        if !self.has_blockd() && !crate::launch::is_member(&self.admin_socket) {
+            return Ok(Info { version, node: None });
+        }
+        let status = async {
+            let channel =
+                Endpoint::from_shared(format!("unix://{}", self.admin_socket.display()))?.connect().await?;
+            anyhow::Ok(
+                BlockdAdminClient::new(channel).status(BlockdStatusRequest::default()).await?.into_inner(),
+            )
+        };
+        let status = block_on(async {
+            let status =
+                tokio::time::timeout(QUERY_TIMEOUT, status).await.unwrap_or_else(|_| Err(anyhow!("timeout")));
+            Ok(status.context("this host is a storage node, but its blockd does not respond")?)
+        })?;
+        Ok(Info { version, node: Some(status.name).filter(|name| !name.is_empty()) })
+    }
+
+    fn mapping(&self, volume: &str) -> Result<Mapping> {
+        check_name(volume, &['@'])?;
+        Ok(Mapping::new(&self.admin_socket, volume)?)
+    }
+
+    /// Returns the mapping's state, unless there is none or an administrator has made it with `blockctl volume map`.
+    fn own_status(&self, volume: &str) -> Result<Option<Status>> {
+        Ok(self.mapping(volume)?.status()?.filter(|status| status.record.options.published.is_some()))
+    }
+
+    fn get(&self, volume: &str) -> Result<Option<Device>> {
+        Ok(self.own_status(volume)?.as_ref().map(describe))
+    }
+
+    fn map(&self, request: &MapRequest) -> Result<Device> {
+        let MapRequest { volume, host, snapshot } = request;
+        let mapping = self.mapping(volume)?;
+        snapshot.as_deref().map(|name| check_name(name, &['@', '/'])).transpose()?;
+        let options = match mapping.status()? {
+            Some(existing) => {
+                check_not_fenced(&mapping, &existing)?;
+                check_matches(request, &existing)?;
+                existing.record.options
+            }
+            None => {
+                let metad = self.store().metad(DEFAULT_TIMEOUT).map_err(Problem::from)?;
+                // This also checks the grant, which a node's own socket would not.
+                let identify = |name: &String| {
+                    let found = block_on(published::find_snapshot(&metad, volume, name));
+                    found.map(|found| Snapshot { name: name.clone(), id: found.id })
+                };
+                let snapshot = snapshot.as_ref().map(identify).transpose()?;
+                let (read_only, remote) = (snapshot.is_some(), !self.has_blockd());
+                let published =
+                    Some(Published { host: host.clone(), credential: self.store().0, remote, snapshot });
+                let link_dir = self.link_dir.clone();
+                Options { method: None, read_only, no_scan: true, link_dir, published, target: None }
+            }
+        };
+        let status = mapping.map(options, false)?;
+        // A concurrent call may have been first.
+        check_matches(request, &status)?;
+        Ok(describe(&status))
+    }
+
+    fn resize(&self, volume: &str, size: u64) -> Result<Device> {
+        let current = || self.get(volume)?.ok_or_else(|| Error::from(commands::Error::NotMapped));
+        current()?;
+        self.mapping(volume)?.wait_for_size(size)?;
+        let device = current()?;
+        let kind = match device.state {
+            _ if device.size >= size => return Ok(device),
+            State::Fenced | State::Failed => ErrorKind::Fenced,
+            _ if device.read_only => ErrorKind::Other,
+            _ => ErrorKind::Unavailable,
+        };
+        let mode = if device.read_only { "read-only" } else { "writable" };
+        Err(Error::new(
+            kind,
+            format!("its {mode} device is {}, and stays at {} bytes", device.state, device.size),
+        ))
+    }
+
+    fn unmap(&self, volume: &str, force: bool) -> Result<()> {
+        let mapping = self.mapping(volume)?;
+        if mapping.status()?.is_some_and(|status| status.record.options.published.is_none()) {
+            return Ok(());
+        }
+        let is_fenced =
+            || self.get(volume).is_ok_and(|found| found.is_some_and(|d| d.state == State::Fenced));
+        let result = match mapping.unmap(force, false) {
+            // An idle device learns only from this flush that it is fenced. It then has nothing to lose.
+            Err(commands::Error::NotFlushed { .. }) if wait_until(FENCE_GRACE, is_fenced) => {
+                mapping.unmap(force, false)
+            }
+            result => result,
+        };
+        match result {
+            Err(commands::Error::NotMapped) => Ok(()),
+            result => Ok(result?),
+        }
+    }
+}
+
+/// Names become paths and parts of export names.
+fn check_name(name: &str, forbidden: &[char]) -> Result<()> {
+    match is_valid_name(name) && !name.contains(forbidden) && name.len() <= proto::limits::NAME_MAX {
+        true => Ok(()),
+        false => Err(Error::new(ErrorKind::Other, format!("{name:?} is not a valid name"))),
+    }
+}
+
+/// Asks metad about an existing device, which may be left over from an earlier publication without knowing it yet.
+fn check_not_fenced(mapping: &Mapping, Status { name, record, .. }: &Status) -> Result<()> {
+    let Some(published) = &record.options.published else { return Ok(()) };
+    let claimant = Claimant::new(name, record, published);
+    match block_on(async { claimant.standing(&claimant.metad(QUERY_TIMEOUT)?, 0).await }) {
+        Err(problem) if claimant.is_fenced_by(&problem) => {
+            mapping.refresh();
+            Err(Error::new(ErrorKind::Fenced, format!("its device is fenced: {problem}; unmap it first")))
+        }
+        // Without metad, it is safe to return the device. At worst, its requests fail.
+        _ => Ok(()),
+    }
+}
+
+fn check_matches(request: &MapRequest, Status { record, .. }: &Status) -> Result<()> {
+    let conflict = match &record.options.published {
+        None => "by `blockctl volume map`".into(),
+        Some(Published { snapshot: Some(own), .. }) if Some(&own.name) != request.snapshot.as_ref() => {
+            format!("as its snapshot {}", own.name)
+        }
+        Some(Published { snapshot: None, .. }) if request.snapshot.is_some() => "for writing".into(),
+        Some(own) if own.host != request.host => format!("for the host name {}", own.host),
+        Some(_) => return Ok(()),
+    };
+    Err(Error::new(ErrorKind::InUse, format!("it is already mapped on this host {conflict}; unmap it first")))
+}
+
+fn describe(Status { record, .. }: &Status) -> Device {
+    let path = record.device.filter(|_| record.phase != State::Starting).map(crate::Device::path);
+    Device {
+        path: path.unwrap_or_default(),
+        size: record.size,
+        read_only: record.read_only,
+        state: record.phase,
+    }
+}
+
+impl From<Problem> for Error {
+    fn from(problem: Problem) -> Error {
+        match &problem {
+            Problem::Refused { code, exit_code, fix, .. } => {
+                let kind = match *code {
+                    NOT_FOUND | NOT_PUBLISHED => ErrorKind::NotPublished,
+                    _ if *exit_code == u32::from(proto::exit::STATE) => ErrorKind::Unavailable,
+                    _ => ErrorKind::Other,
+                };
+                Error::new(
+                    kind,
+                    if fix.is_empty() { problem.to_string() } else { format!("{problem}; {fix}") },
+                )
+            }
+            Problem::Other(message) => Error::new(ErrorKind::Unavailable, message),
+        }
+    }
+}
+
+impl From<commands::Error> for Error {
+    fn from(error: commands::Error) -> Error {
+        use commands::Error::{Broken, InUse, NotCreated, NotFlushed, Unfinished};
+        let message = error.to_string();
+        match error {
+            NotCreated(problem @ Problem::Refused { .. }) => problem.into(),
+            Broken { .. } => Error::new(ErrorKind::Fenced, message + "; unmap it first"),
+            InUse { .. } => Error::new(ErrorKind::InUse, message),
+            NotFlushed { .. } => Error::new(ErrorKind::Unavailable, message),
+            Unfinished { log, .. } => Error::new(ErrorKind::Unavailable, format!("{message}; see {log}")),
+            _ => Error::new(ErrorKind::Other, message),
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! What the programs need from the host that they run on. The crate knows nothing about volumes or clusters.
+//!
+//! - [`Address`] is a configured IP address or host name with a port, and [`Resolver`] resolves those of peers.
+//! - [`config`] loads a TOML file and reports errors with the offending key.
+//! - [`devices`] lists, examines and measures block devices.
+//! - [`files`] locks and durably replaces the files of a state directory.
+//! - [`logging`] writes rate-limited logfmt or JSON lines to stderr.
+//! - [`manual`] generates a program's manual pages.
+//! - [`metrics`] renders the `/metrics` page.
+//! - [`priority`] raises the scheduling priority of latency-sensitive threads.
+//!
+//! The crate root holds the helpers for starting and ending a process, the wall clock and random ids.
+#![deny(unsafe_code)]
+#![warn(missing_docs)]
+
+mod address;
+pub mod config;
+pub mod devices;
+pub mod files;
+mod log_rotation;
+pub mod logging;
+pub mod manual;
+pub mod metrics;
+pub mod priority;
+pub mod process;
+
+pub use address::{Address, OptionalPort, Resolver};
+
+use sd_notify::NotifyState;
+use serde::{Deserialize, Serialize};
+use std::process::ExitCode;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// Output format of the log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, Default, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    /// One line of `key=value` pairs per event.
+    #[default]
+    Logfmt,
+    /// One JSON object per line.
+    Json,
+}
+
+/// Converts the result of a program into its exit code. An error is printed to stderr with one line per cause
+/// and without a backtrace.
+pub fn finish(result: anyhow::Result<ExitCode>) -> ExitCode {
+    result.unwrap_or_else(|error| {
+        eprintln!("error: {error}");
+        for (outer, cause) in error.chain().zip(error.chain().skip(1)) {
+            // Many errors already end with the text of their source.
+            if !outer.to_string().ends_with(&cause.to_string()) {
+                eprintln!("cause: {cause}");
+            }
+        }
+        ExitCode::FAILURE
+    })
+}
+
+/// Makes a panic in any thread or task abort the process.
+///
+/// A daemon that has lost one thread would keep running while only partly working. If it exits instead, the
+/// rest of the cluster detects the failure and takes over.
+pub fn abort_on_panic() {
+    let default_hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |info| {
+        default_hook(info);
+        std::process::abort();
+    }));
+}
+
+/// Notifies systemd that the daemon is ready. Does nothing if `NOTIFY_SOCKET` is unset or unreachable.
+pub fn notify_ready() {
+    let _ = sd_notify::notify(false, &[NotifyState::Ready]);
+}
+
+/// Notifies systemd that the daemon is shutting down, under the same conditions as [`notify_ready`].
+pub fn notify_stopping() {
+    let _ = sd_notify::notify(false, &[NotifyState::Stopping]);
+}
+
+/// Returns how often to call [`notify_alive`], which is a quarter of the service's `WatchdogSec=`, or `None` if
+/// systemd does not watch this process.
+#[must_use]
+pub fn watchdog_interval() -> Option<Duration> {
+    let micros = std::env::var("WATCHDOG_USEC").ok()?.parse().ok().filter(|micros| *micros > 0)?;
+    let for_another = std::env::var("WATCHDOG_PID").is_ok_and(|pid| pid.parse() != Ok(std::process::id()));
+    (!for_another).then(|| Duration::from_micros(micros) / 4)
+}
+
+/// Resets systemd's watchdog. Call it only after the daemon's event loops have proved that they run.
+pub fn notify_alive() {
+    let _ = sd_notify::notify(false, &[NotifyState::Watchdog]);
+}
+
+/// Returns this host's name without its domain.
+#[must_use]
+pub fn host_name() -> Option<String> {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
+    name.trim().split('.').next().filter(|short| !short.is_empty()).map(String::from)
+}
+
+/// Returns the wall-clock time in Unix milliseconds. It can jump, so never use it for timeouts or leases.
+#[must_use]
+pub fn wall_ms() -> u64 {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Returns a cryptographically secure random number from the kernel.
+///
+/// # Errors
+/// Fails if the kernel's random source is unavailable.
+pub fn random_u64() -> std::io::Result<u64> {
+    getrandom::u64().map_err(|error| std::io::Error::other(format!("getrandom: {error}")))
+}
+
+/// Like [`random_u64`], but returns 128 bits, for ids and tokens.
+///
+/// # Errors
+/// Fails if the kernel's random source is unavailable.
+pub fn random_u128() -> std::io::Result<u128> {
+    Ok(u128::from(random_u64()?) << 64 | u128::from(random_u64()?))
+}

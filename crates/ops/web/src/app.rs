@@ -1,0 +1,143 @@
+//! The state that all handlers share, and their ways to reach the leader.
+
+use crate::auth::Caller;
+use crate::error::{Error, Result};
+use crate::monitor::{Monitor, View};
+use crate::prometheus::Targets;
+use crate::sessions::Sessions;
+use api::tokens::{ADDRESS_HEADER, Authenticator, CALLER_HEADER};
+use api::v1::{ClusterSample, ListRecordsRequest, ListVolumesRequest, VolumeSummary};
+use backup::health;
+use client::control::{Rpc, RpcResult};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::{Mutex, Semaphore};
+use tonic::metadata::MetadataValue;
+
+/// All clients share one list of the volumes for this long, because the leader builds it at real-time priority.
+/// The same applies to the records of the backup daemons.
+const SHARED_FOR: Duration = Duration::from_millis(1500);
+/// The number of event streams that one metad serves.
+pub const STREAMS_MAX: usize = 128;
+
+/// The extractor with which a handler receives the [`App`].
+pub type Shared = axum::extract::State<Arc<App>>;
+
+/// The state of the server.
+pub struct App {
+    pub monitor: Arc<Monitor>,
+    pub authenticator: Authenticator,
+    pub sessions: Sessions,
+    pub targets: Targets,
+    /// Each event stream holds one permit.
+    pub streams: Arc<Semaphore>,
+    volumes: Mutex<Option<(Instant, Arc<[VolumeSummary]>)>>,
+    backups: Mutex<Option<(Instant, Arc<health::State>)>>,
+}
+
+impl App {
+    pub fn new(monitor: Arc<Monitor>) -> App {
+        App {
+            monitor,
+            authenticator: Authenticator::default(),
+            sessions: Sessions::default(),
+            targets: Targets::default(),
+            streams: Arc::new(Semaphore::new(STREAMS_MAX)),
+            volumes: Mutex::default(),
+            backups: Mutex::default(),
+        }
+    }
+
+    /// Returns the latest sample and the current outage.
+    pub fn view(&self) -> View {
+        self.monitor.view().borrow().clone()
+    }
+
+    /// Returns the latest sample, even during an outage. Fails if there has been none since metad started.
+    pub async fn sample(&self) -> Result<Arc<ClusterSample>> {
+        let mut views = self.monitor.view();
+        let polled = views.wait_for(|view| view.sample.is_some() || view.outage.is_some()).await;
+        let View { sample, outage } = polled.map(|view| view.clone()).unwrap_or_default();
+        sample.ok_or_else(|| Error::outage(outage.unwrap_or_default()))
+    }
+
+    /// Sends a request to the leader with the rights of this metad. During an outage, it fails at once.
+    pub async fn call<R: Clone, T>(
+        &self,
+        request: R,
+        method: impl AsyncFn(&mut Rpc, R) -> RpcResult<T>,
+    ) -> Result<T> {
+        if let Some(outage) = self.view().outage {
+            return Err(Error::outage(outage));
+        }
+        Ok(self.monitor.control().call(request, method).await?)
+    }
+
+    /// Sends a request to the leader, which confines it and its response to the rights of `caller`.
+    pub async fn call_as<R: Clone, T>(
+        &self,
+        caller: &Caller,
+        message: R,
+        method: impl AsyncFn(&mut Rpc, Attributed<R>) -> RpcResult<T>,
+    ) -> Result<T> {
+        self.call(Attributed { message, token: caller.token.name.clone(), address: caller.address }, method)
+            .await
+    }
+
+    /// Like [`App::call_as`], for a request that changes the cluster.
+    pub async fn change<R: Clone, T>(
+        &self,
+        caller: &Caller,
+        message: R,
+        method: impl AsyncFn(&mut Rpc, Attributed<R>) -> RpcResult<T>,
+    ) -> Result<T> {
+        let result = self.call_as(caller, message, method).await;
+        *self.volumes.lock().await = None;
+        *self.backups.lock().await = None;
+        self.monitor.refresh();
+        result
+    }
+
+    /// Returns all volumes, sorted by name. The list includes every change that was made through this server.
+    pub async fn volumes(&self) -> Result<Arc<[VolumeSummary]>> {
+        let mut shared = self.volumes.lock().await;
+        if let Some((_, volumes)) = shared.as_ref().filter(|(at, _)| at.elapsed() < SHARED_FOR) {
+            return Ok(volumes.clone());
+        }
+        let mut volumes = self.call(ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
+        volumes.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(shared.insert((Instant::now(), volumes.into())).1.clone())
+    }
+
+    /// Returns the state of backups, standbys and tiers. It is as current as [`App::volumes`].
+    pub async fn backups(&self) -> Result<Arc<health::State>> {
+        let mut shared = self.backups.lock().await;
+        if let Some((_, state)) = shared.as_ref().filter(|(at, _)| at.elapsed() < SHARED_FOR) {
+            return Ok(state.clone());
+        }
+        let request = ListRecordsRequest { prefix: backup::WATCHED.into(), changed_since: None };
+        let records = client::records::from_api(self.call(request, Rpc::list_records).await?.records);
+        Ok(shared.insert((Instant::now(), Arc::new(health::State::of(&records)))).1.clone())
+    }
+}
+
+/// A gRPC request with the name of the token for which it is made.
+#[derive(Clone)]
+pub struct Attributed<R> {
+    message: R,
+    token: String,
+    address: Option<std::net::IpAddr>,
+}
+
+impl<R> tonic::IntoRequest<R> for Attributed<R> {
+    fn into_request(self) -> tonic::Request<R> {
+        let mut request = tonic::Request::new(self.message);
+        // Without the header, the request would have the rights of root. No token has the empty name.
+        let name = self.token.parse().unwrap_or(MetadataValue::from_static(""));
+        request.metadata_mut().insert(CALLER_HEADER, name);
+        if let Some(address) = self.address.and_then(|address| address.to_string().parse().ok()) {
+            request.metadata_mut().insert(ADDRESS_HEADER, address);
+        }
+        request
+    }
+}

@@ -1,0 +1,225 @@
+//! Identifies the caller of a request, and enforces [`tenancy::roles::table`] for its route.
+
+use crate::app::App;
+use crate::error::{Error, Result};
+use crate::sessions::SessionId;
+use api::tokens::{Rejection, bearer};
+use api::v1::{ApiToken, AuditRecord, CheckApiTokenRequest, CheckApiTokenResponse};
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::request::Parts;
+use axum::http::uri::Authority;
+use axum::http::{StatusCode, header};
+use axum::middleware::Next;
+use axum::response::Response;
+use client::control::Rpc;
+use pki::Fingerprint;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tenancy::roles::Principal;
+
+/// How long the leader may take to check a token before a voter consults its own copy of the metadata. It must be
+/// shorter than the timeouts of [`api::tokens::Authenticator`].
+const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The size limit of a request's body, in bytes. It fits a snapshot with the maximum number of labels.
+const BODY_MAX: usize = 32 << 10;
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The kind of a route. [`tenancy::roles::table`] says which roles may use it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Permission {
+    /// It needs no token. The response must not reveal anything about the cluster's contents.
+    Public,
+    /// It reads.
+    Read,
+    /// It changes the cluster.
+    Change,
+}
+
+/// The proof of identity in a request.
+#[derive(Clone, Copy, Debug)]
+pub enum Credential {
+    /// The digest of the token in the `Authorization` header.
+    Bearer(Fingerprint),
+    Cookie(SessionId),
+}
+
+impl Credential {
+    /// Returns the request's credential. With an `Authorization` header, cookies are ignored.
+    pub fn of(request: &Parts) -> Option<Credential> {
+        if request.headers.contains_key(header::AUTHORIZATION) {
+            return bearer(&request.headers).map(Credential::Bearer);
+        }
+        let lines = request.headers.get_all(header::COOKIE).into_iter().filter_map(|line| line.to_str().ok());
+        let mut cookies =
+            lines.flat_map(|line| line.split(';')).filter_map(|pair| pair.trim().split_once('='));
+        let wanted = cookie_name(request);
+        cookies.find(|(name, _)| *name == wanted).map(|(_, value)| Credential::Cookie(SessionId::of(value)))
+    }
+}
+
+/// The extractor with which a handler receives its [`Caller`].
+pub type By = axum::Extension<Caller>;
+
+/// An authenticated client. Handlers of routes that are not public receive it as an extension.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    pub token: ApiToken,
+    /// The digest of the token's secret.
+    pub hash: Fingerprint,
+    pub credential: Credential,
+    /// The client's IP address. It is set once the route has admitted the caller.
+    pub address: Option<IpAddr>,
+}
+
+/// Returns the host and port that the client has addressed, over HTTP/2 or HTTP/1.1.
+fn authority(request: &Parts) -> Option<Authority> {
+    let from_header = || request.headers.get(header::HOST)?.to_str().ok()?.parse().ok();
+    request.uri.authority().cloned().or_else(from_header)
+}
+
+/// Returns the name of the session cookie. Browsers share cookies among the ports of a host, so it includes the port.
+pub fn cookie_name(request: &Parts) -> String {
+    format!("__Host-blockd-{}", authority(request).and_then(|authority| authority.port_u16()).unwrap_or(443))
+}
+
+/// Returns whether the browser attests that one of this server's own pages has made the request.
+///
+/// `SameSite` is not enough, because the other ports of this host, such as that of Proxmox VE, are the same site.
+fn is_same_origin(request: &Parts) -> bool {
+    // Unlike `Origin`, this header does not depend on a reverse proxy preserving `Host`.
+    if let Some(site) = request.headers.get("sec-fetch-site") {
+        return site == "same-origin";
+    }
+    let origin = request.headers.get(header::ORIGIN).zip(authority(request));
+    origin.is_some_and(|(origin, authority)| *origin == format!("https://{authority}"))
+}
+
+fn unauthenticated(cause: &str) -> Error {
+    Error::new(StatusCode::UNAUTHORIZED, 2610, "authentication is required")
+        .cause(cause)
+        .remedy("log in, or send a token from `blockctl token create` as `Authorization: Bearer TOKEN`")
+}
+
+fn invalid_token() -> Error {
+    unauthenticated("the token is unknown, revoked or expired")
+}
+
+/// Looks up a token at the leader, or in this metad's own copy of the metadata if the leader does not respond.
+async fn look_up(app: &App, hash: Fingerprint) -> Option<CheckApiTokenResponse> {
+    let local = || app.monitor.local().check_token(&hash.0);
+    let mut leader =
+        std::pin::pin!(app.call(CheckApiTokenRequest { hash: hash.0.to_vec() }, Rpc::check_api_token));
+    match tokio::time::timeout(LEADER_TIMEOUT, &mut leader).await {
+        Ok(response) => response.ok().or_else(local),
+        Err(_) => match local() {
+            Some(response) => Some(response),
+            None => leader.await.ok(),
+        },
+    }
+}
+
+/// Returns the caller if `credential` is valid now.
+pub async fn authenticate(app: &App, credential: Credential) -> Result<Caller> {
+    let hash = match credential {
+        Credential::Bearer(hash) => hash,
+        Credential::Cookie(id) => {
+            app.sessions.token(id, Instant::now()).ok_or_else(|| unauthenticated("the session has ended"))?
+        }
+    };
+    match app.authenticator.check(hash, look_up(app, hash)).await {
+        Ok(token) => Ok(Caller { token, hash, credential, address: None }),
+        Err(Rejection::Invalid) => Err(invalid_token()),
+        Err(Rejection::Unverifiable) => {
+            Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, 2616, "cannot check the token")
+                .cause("no leader has responded, and this metad has not seen the token before")
+                .remedy("try again, or use the dashboard of a metad that is a voter"))
+        }
+    }
+}
+
+/// Renews the lease of the request's connection.
+pub fn trust(request: &Parts) {
+    if let Some(client) = request.extensions.get::<api::https::Client>() {
+        client.trust();
+    }
+}
+
+/// Receives the whole body.
+async fn read_body(body: Body) -> Result<Body> {
+    let failure = |status, cause| {
+        let mut error = Error::malformed(cause);
+        error.status = status;
+        error
+    };
+    match tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, BODY_MAX)).await {
+        Ok(Ok(bytes)) => Ok(bytes.into()),
+        Ok(Err(_)) => Err(failure(StatusCode::PAYLOAD_TOO_LARGE, "its body is incomplete or exceeds 32 KiB")),
+        Err(_) => Err(failure(StatusCode::REQUEST_TIMEOUT, "its body did not arrive within 10 seconds")),
+    }
+}
+
+/// The middleware in front of every route. It reads the body only for an authenticated caller.
+/// `action` is the route's name in [`tenancy::roles::table`].
+pub async fn guard(
+    State((app, permission, action)): State<(Arc<App>, Permission, Arc<str>)>,
+    request: Request,
+    next: Next,
+) -> Result<Response> {
+    if Principal::Anonymous.may(&action) {
+        return Ok(next.run(request).await);
+    }
+    let (mut head, body) = request.into_parts();
+    let address = head.extensions.get::<api::https::Client>().and_then(|client| client.address);
+    let record = |token: Option<&ApiToken>, error: &Error| {
+        if matches!(error.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
+            let metad = app.monitor.local();
+            let caller = token.map(|token| format!("token/{}@{}", token.name, metad.host_name()));
+            let reason = format!("{}: {}", head.uri.path(), error.reason());
+            metad.audit(AuditRecord::new(caller, address, &action, "").denied(&reason));
+        }
+    };
+    let caller = identify(&app, &head).await.inspect_err(|error| record(None, error))?;
+    // Otherwise a client could hold a request open until its token is revoked, and choose the body then.
+    let body = read_body(body).await?;
+    authorize(&app, &caller, permission, &action)
+        .await
+        .inspect_err(|error| record(Some(&caller.token), error))?;
+    head.extensions.insert(Caller { address, ..caller });
+    Ok(next.run(Request::from_parts(head, body)).await)
+}
+
+async fn identify(app: &App, head: &Parts) -> Result<Caller> {
+    let credential =
+        Credential::of(head).ok_or_else(|| unauthenticated("the request has no well-formed token"))?;
+    if matches!(credential, Credential::Cookie(_)) && !head.method.is_safe() && !is_same_origin(head) {
+        return Err(Error::new(StatusCode::FORBIDDEN, 2612, "a request from another origin was refused")
+            .cause("only the dashboard's own pages may use its cookie for changes")
+            .remedy("send a token in the Authorization header instead"));
+    }
+    let caller = authenticate(app, credential).await?;
+    trust(head);
+    Ok(caller)
+}
+
+async fn authorize(app: &App, caller: &Caller, permission: Permission, action: &str) -> Result<()> {
+    let ApiToken { name, role, .. } = &caller.token;
+    if !caller.token.may(action) {
+        let role = caller.token.rights().map_or_else(|| role.clone(), |rights| rights.describe());
+        return Err(Error::new(
+            StatusCode::FORBIDDEN,
+            2611,
+            format!("token \"{name}\" may not make this request"),
+        )
+        .cause(format!("its role is {role}"))
+        .remedy("use a token with another role; docs/guides/roles.md lists what each may do"));
+    }
+    if permission == Permission::Change {
+        // A metad that was cut off may have missed a revocation, so only the leader can authorize a change.
+        let request = CheckApiTokenRequest { hash: caller.hash.0.to_vec() };
+        app.call(request, Rpc::check_api_token).await?.token.ok_or_else(invalid_token)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,221 @@
+//! The metrics of backups, drills, standbys and tiers. A cluster that uses none of them has none.
+
+use api::v1;
+use backup::health::{Occupant, Overdue, State, TierUsage};
+use backup::tiers::Standby;
+use backup::{DrillResult, RepositoryStatus, VolumeStatus};
+use platform::metrics::Value::{FloatGauge, Gauge};
+use platform::metrics::{Labels, Page, Value};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Returns the tiers that have been set up, with their contents.
+#[must_use]
+pub fn tier_usage(state: &State, volumes: &[v1::VolumeSummary]) -> Vec<TierUsage> {
+    let occupant = |volume: &v1::VolumeSummary| Occupant {
+        id: volume.id,
+        pool: volume.pool.clone(),
+        bytes: volume.used.unwrap_or(0),
+    };
+    state.tier_usage(volumes.iter().map(occupant))
+}
+
+pub(crate) fn add_to(page: &mut Page, sample: &v1::ClusterSample, volumes: &[v1::VolumeSummary]) {
+    let state = State::of(&client::records::from_api(sample.records.clone()));
+    add_backups(page, &state);
+    add_drills(page, &state);
+    let overdue = state.overdue_backups(sample.time_ms);
+    add_overdue(page, "blockd_backup_overdue", "Volumes whose backup is overdue", &state, &overdue);
+    let overdue = state.overdue_drills(sample.time_ms);
+    add_overdue(page, "blockd_drill_overdue", "Volumes whose drill is overdue", &state, &overdue);
+    add_repositories(page, &state);
+    add_standbys(page, &state, sample.time_ms);
+    add_tiers(page, &tier_usage(&state, volumes));
+    let mut tasks: BTreeMap<Labels, u64> = BTreeMap::new();
+    for task in state.pending_tasks() {
+        *tasks
+            .entry(vec![("kind", task.work.kind().into()), ("state", task.state.as_str().into())])
+            .or_default() += 1;
+    }
+    let tasks = tasks.into_iter().map(|(labels, count)| (labels, Gauge(count)));
+    page.add_family("blockd_backup_tasks", "Jobs of the backup daemons that have not ended", tasks);
+}
+
+fn labels(repository: &str, volume: &str) -> Labels {
+    vec![("repository", repository.into()), ("volume", volume.into())]
+}
+
+/// Every number from a record becomes a float, because an integer gauge is limited to 63 bits.
+fn amount(number: u64) -> Value {
+    FloatGauge(number as f64)
+}
+
+fn seconds(milliseconds: u64) -> Value {
+    FloatGauge(milliseconds as f64 / 1000.0)
+}
+
+/// Returns a time, unless it is 0 for never.
+fn timestamp(unix_ms: u64) -> Option<Value> {
+    (unix_ms != 0).then(|| seconds(unix_ms))
+}
+
+fn add_backups(page: &mut Page, state: &State) {
+    let failed: BTreeSet<_> =
+        state.failed_backups().map(|status| (&status.repository, &status.volume)).collect();
+    let mut add = |name, help, value: &dyn Fn(&VolumeStatus) -> Option<Value>| {
+        let series = state
+            .backups
+            .values()
+            .filter_map(|status| Some((labels(&status.repository, &status.volume), value(status)?)));
+        page.add_family(name, help, series);
+    };
+    add("blockd_backup_timestamp_seconds", "When the data of the newest backup was current", &|status| {
+        timestamp(status.last.as_ref()?.taken_ms)
+    });
+    add("blockd_backup_duration_seconds", "How long the newest backup took", &|status| {
+        status.last.as_ref().map(|_| seconds(status.duration_ms))
+    });
+    add("blockd_backup_uploaded_bytes", "Data that the newest backup added", &|status| {
+        Some(amount(status.last.as_ref()?.uploaded_bytes))
+    });
+    add("blockd_backup_failed", "1 if the latest backup failed", &|status| {
+        Some(Gauge(failed.contains(&(&status.repository, &status.volume)).into()))
+    });
+}
+
+fn add_drills(page: &mut Page, state: &State) {
+    let mut add = |name, help, value: fn(&DrillResult) -> Option<Value>| {
+        let series = state
+            .drills
+            .values()
+            .filter_map(|drill| Some((labels(&drill.repository, &drill.volume), value(drill)?)));
+        page.add_family(name, help, series);
+    };
+    add("blockd_drill_failed", "1 if the latest drill failed", |drill| {
+        Some(Gauge(drill.failure.is_some().into()))
+    });
+    add("blockd_drill_passed_timestamp_seconds", "When a drill last passed", |drill| {
+        timestamp(drill.passed_ms)
+    });
+    add("blockd_drill_restore_duration_seconds", "How long the restore of the latest drill took", |drill| {
+        drill.failure.is_none().then(|| seconds(drill.restore_ms))
+    });
+}
+
+fn add_overdue(page: &mut Page, name: &str, help: &str, state: &State, overdue: &[Overdue]) {
+    let count = |policy| Gauge(overdue.iter().filter(|case| case.policy == policy).count() as u64);
+    page.add_family(
+        name,
+        help,
+        state.policies.iter().map(|(policy, _)| (vec![("policy", policy.into())], count(policy))),
+    );
+}
+
+fn add_repositories(page: &mut Page, state: &State) {
+    let mut add = |name, help, value: fn(&RepositoryStatus) -> Option<Value>| {
+        let series = state
+            .upkeep
+            .iter()
+            .filter_map(|(name, status)| Some((vec![("repository", name.into())], value(status)?)));
+        page.add_family(name, help, series);
+    };
+    add("blockd_repository_damaged_backups", "Backups that are known to be damaged", |status| {
+        Some(Gauge(status.damaged.len() as u64))
+    });
+    add("blockd_repository_metadata_timestamp_seconds", "When the metadata was last backed up", |status| {
+        timestamp(status.metadata_ms)
+    });
+    add("blockd_repository_metadata_failed", "1 if the latest backup of the metadata failed", |status| {
+        Some(Gauge(status.metadata_failure.is_some().into()))
+    });
+}
+
+fn add_standbys(page: &mut Page, state: &State, now_ms: u64) {
+    let mut add = |name, help, value: &dyn Fn(&Standby) -> u64| {
+        let series = state
+            .standbys
+            .iter()
+            .map(|(volume, standby)| (labels(&standby.repository, volume), seconds(value(standby))));
+        page.add_family(name, help, series);
+    };
+    add("blockd_standby_lag_seconds", "Age of the standby's data", &|standby| standby.lag_ms(now_ms));
+    add("blockd_standby_max_lag_seconds", "The lag above which the cluster warns", &|standby| {
+        standby.max_lag_ms
+    });
+}
+
+fn add_tiers(page: &mut Page, tiers: &[TierUsage]) {
+    let mut add = |name, help, value: fn(&TierUsage) -> Option<Value>| {
+        let series =
+            tiers.iter().filter_map(|usage| Some((vec![("tier", usage.tier.to_string())], value(usage)?)));
+        page.add_family(name, help, series);
+    };
+    add("blockd_tier_volumes", "Volumes in the tier", |usage| Some(Gauge(usage.volumes)));
+    add("blockd_tier_used_bytes", "Their data, counting one copy", |usage| Some(amount(usage.bytes)));
+    add("blockd_tier_max_bytes", "The tier's maximum size", |usage| usage.config.max_bytes.map(amount));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_metric_has_its_value_and_is_in_the_reference() {
+        let policy = backup::Policy {
+            repository: "r".into(),
+            volumes: Vec::new(),
+            selector: None,
+            group: false,
+            schedule: backup::Schedule::parse("hourly").unwrap(),
+            keep: backup::Retention::default(),
+            keep_local: 1,
+            hooks: None,
+            drills: None,
+            bwlimit: None,
+            created_ms: 0,
+        };
+        let task = backup::Task::new(backup::TaskId(1), backup::Work::Scan { repository: "r".into() }, 0);
+        let (policy, task) = (serde_json::to_string(&policy).unwrap(), serde_json::to_string(&task).unwrap());
+        let records = [
+            ("policy/p", &*policy),
+            ("task/1", &*task),
+            ("policy-status/p", r#"{"volumes": ["a", "b"]}"#),
+            (
+                "volume/r/a",
+                r#"{"repository": "r", "volume": "a", "last": {"taken_ms": 5000}, "failure": {}}"#,
+            ),
+            ("drill/r/a", r#"{"repository": "r", "volume": "a", "passed_ms": 1, "restore_ms": 1500}"#),
+            ("repository-status/r", r#"{"metadata_ms": 1, "damaged": ["x"]}"#),
+            ("standby/s", r#"{"repository": "r", "point": {"taken_ms": 86340000}}"#),
+            ("tier/hot", r#"{"max_bytes": 18446744073709551615}"#),
+        ];
+        let records = records.map(|(key, value)| v1::Record {
+            key: format!("backup/{key}"),
+            value: value.into(),
+            version: 1,
+        });
+        let render = |records| {
+            let (mut page, volume) =
+                (Page::default(), v1::VolumeSummary { used: Some(7), ..Default::default() });
+            add_to(
+                &mut page,
+                &v1::ClusterSample { time_ms: 86_400_000, records, ..Default::default() },
+                &[volume],
+            );
+            page.render()
+        };
+        assert_eq!(render(Vec::new()), "");
+        let page = render(records.into());
+        assert_eq!(page.matches("# TYPE").count(), 18, "{page}");
+        for line in [
+            r#"blockd_backup_failed{repository="r",volume="a"} 1"#,
+            r#"blockd_backup_overdue{policy="p"} 2"#,
+            r#"blockd_drill_restore_duration_seconds{repository="r",volume="a"} 1.5"#,
+            r#"blockd_standby_lag_seconds{repository="r",volume="s"} 60"#,
+            r#"blockd_tier_used_bytes{tier="hot"} 7"#,
+        ] {
+            assert!(page.contains(line), "{line} is not in {page}");
+        }
+        let reference = include_str!("../../../../../docs/reference/metrics.md");
+        assert_eq!(platform::metrics::undocumented(&page, reference), [""; 0]);
+    }
+}

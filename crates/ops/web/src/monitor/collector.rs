@@ -1,0 +1,166 @@
+//! The task that fetches the leader's samples, and the handle through which others read the results.
+
+use super::history::History;
+use super::webhook::Notifier;
+use api::telemetry::REPORT_INTERVAL;
+use api::v1::{CheckApiTokenResponse, ClusterSample, Health, HealthCheck, SampleRequest};
+use client::control::{Control, ControlError, Rpc};
+use platform::metrics::Page;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::{Notify, watch};
+
+/// How long a poll waits for a leader, which is ample for an election.
+const POLL_TIMEOUT: Duration = Duration::from_secs(4);
+const FORECAST_INTERVAL: Duration = Duration::from_secs(300);
+/// The history is also saved at shutdown, so only a crash loses this much of it.
+const SAVE_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// The metad in which a [`Monitor`] runs. The methods use only local state, so they work without a quorum.
+pub trait LocalMetad: Send + Sync {
+    /// Returns the name of this metad's host.
+    fn host_name(&self) -> String;
+    /// Returns whether this metad is the leader.
+    fn is_leader(&self) -> bool;
+    /// Returns the URL of the webhook. A standby does not know it.
+    fn webhook(&self) -> Option<String>;
+    /// Looks up an API token by its digest. A standby cannot, and returns `None`.
+    fn check_token(&self, hash: &[u8]) -> Option<CheckApiTokenResponse>;
+    /// Queues a record for the audit log.
+    fn audit(&self, _record: api::v1::AuditRecord) {}
+    /// Returns the certificates of the cluster's authorities in PEM encoding.
+    fn authorities_pem(&self) -> String;
+    /// Adds the metrics of this metad itself.
+    fn add_metrics(&self, page: &mut Page);
+    /// Receives the growth of the stored data in bytes per day, for the samples that this metad takes as the leader.
+    fn set_growth(&self, bytes_per_day: Option<f64>);
+    /// Receives the outcome of a delivery to the webhook.
+    fn set_webhook_result(&self, result: Result<(), String>);
+}
+
+/// The cluster as one metad currently sees it.
+#[derive(Clone, Default, Debug)]
+pub struct View {
+    /// The latest sample. It is out of date during an `outage`, and `None` until the first one has arrived.
+    pub sample: Option<Arc<ClusterSample>>,
+    /// Set while this metad cannot reach a leader. Its code is `METAD_NO_QUORUM`.
+    pub outage: Option<HealthCheck>,
+}
+
+/// Follows the cluster from one metad.
+pub struct Monitor {
+    control: Control,
+    local: Arc<dyn LocalMetad>,
+    state_dir: PathBuf,
+    view: watch::Sender<View>,
+    history: Mutex<History>,
+    refresh: Notify,
+}
+
+impl Monitor {
+    /// Creates a monitor that reaches the leader through `control`, and loads the history from `state_dir`.
+    #[must_use]
+    pub fn new(control: Control, local: Arc<dyn LocalMetad>, state_dir: PathBuf) -> Monitor {
+        let history = Mutex::new(History::load(&state_dir));
+        Monitor { control, local, state_dir, view: watch::Sender::default(), history, refresh: Notify::new() }
+    }
+
+    /// Returns the client for the cluster's admin API. It has the rights of an administrator.
+    pub fn control(&self) -> &Control {
+        &self.control
+    }
+
+    /// Returns the metad in which the monitor runs.
+    pub fn local(&self) -> &dyn LocalMetad {
+        &*self.local
+    }
+
+    /// Returns the current view. It changes after every poll.
+    pub fn view(&self) -> watch::Receiver<View> {
+        self.view.subscribe()
+    }
+
+    /// Locks the history.
+    pub fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes the next poll happen now, because the caller has changed the cluster.
+    pub fn refresh(&self) {
+        self.refresh.notify_one();
+    }
+
+    /// Writes the history to the state directory, and logs a failure.
+    pub async fn save(&self) {
+        let (save, dir) = (self.history().saver(), self.state_dir.clone());
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || save(&dir)).await {
+            tracing::warn!(%error, "cannot save the history in state_dir");
+        }
+    }
+
+    /// Polls the leader. Never returns.
+    pub async fn run(&self) {
+        let control = self.control.with_timeout(POLL_TIMEOUT);
+        let mut notifier = Notifier::new(self.local.clone());
+        let (mut forecast_at, mut save_at) = (Instant::now(), Instant::now() + SAVE_INTERVAL);
+        loop {
+            let started = Instant::now();
+            if started >= forecast_at {
+                self.local.set_growth(self.history().growth_per_day());
+                forecast_at = started + FORECAST_INTERVAL;
+            }
+            if started >= save_at {
+                self.save().await;
+                save_at = started + SAVE_INTERVAL;
+            }
+            self.publish(control.call(SampleRequest {}, Rpc::sample).await);
+            let view = self.view.borrow().clone();
+            notifier.observe(&view);
+            let _ =
+                tokio::time::timeout_at((started + REPORT_INTERVAL).into(), self.refresh.notified()).await;
+        }
+    }
+
+    fn publish(&self, result: Result<ClusterSample, ControlError>) {
+        let old = self.view.borrow().clone();
+        let view = match result {
+            Ok(sample) => {
+                if old.sample.is_none_or(|old| old.time_ms != sample.time_ms) {
+                    self.history().record(&sample);
+                }
+                View { sample: Some(Arc::new(sample)), outage: None }
+            }
+            Err(error) => {
+                let since_ms = old.outage.and_then(|outage| outage.since_ms).or(Some(platform::wall_ms()));
+                View {
+                    sample: old.sample,
+                    outage: Some(HealthCheck { since_ms, ..self.describe_outage(&error) }),
+                }
+            }
+        };
+        self.view.send_replace(view);
+    }
+
+    fn describe_outage(&self, error: &ControlError) -> HealthCheck {
+        let host = self.local.host_name();
+        let (text, action) = match error {
+            ControlError::Refused(detail) => {
+                (format!("The leader refuses the requests of the metad on {host}: {error}"), detail.fix.clone())
+            }
+            _ => (
+                format!("The metad on {host} cannot reach a leader: {error}"),
+                "start the metads that are down, or repair the network between them; blockctl doctor names them. \
+                 Attached volumes keep working unless another failure follows"
+                    .to_owned(),
+            ),
+        };
+        HealthCheck {
+            health: Health::Err.into(),
+            code: "METAD_NO_QUORUM".into(),
+            text,
+            since_ms: None,
+            action,
+        }
+    }
+}
