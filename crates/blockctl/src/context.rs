@@ -2,11 +2,11 @@
 //! only describe a change.
 
 use crate::change::Change;
-use crate::dev::DevCluster;
 use crate::error::{CliError, Result, exit};
 use crate::output::{Format, Output};
 use client::control::{Control, DEFAULT_TIMEOUT, is_socket};
 use client::discovery::{LOCAL_SOCKET, discover};
+use dev_cluster::DevCluster;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 

@@ -201,6 +201,6 @@ mod tests {
     fn denied_access_to_a_file_exits_with_the_permission_code() {
         let denied = std::io::Error::from_raw_os_error(13);
         assert_eq!(CliError::io("x", &denied).exit, exit::PERMISSION);
-        assert_eq!(CliError::from(crate::dev::DevError::Io { path: "x".into(), source: denied }).exit, 6);
+        assert_eq!(CliError::from(dev_cluster::DevError::Io { path: "x".into(), source: denied }).exit, 6);
     }
 }

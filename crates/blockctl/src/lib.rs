@@ -21,8 +21,6 @@
 //! | `doctor` | the examination of the cluster, its rules and the support bundle |
 //! | `bench` | the benchmark of a scratch volume, and the promises that it checks |
 //! | `catalog` | the explanation of every error code and health code |
-//! | [`dev`] | a development cluster of local processes |
-//! | [`load`] | a load generator that verifies its writes |
 //!
 //! `docs/reference/cli.md` and `docs/reference/errors.md` are generated from this crate. After changing help
 //! text or the catalog, run `UPDATE_DOCS=1 cargo test -p blockctl reference`.
@@ -41,11 +39,9 @@ mod catalog;
 mod change;
 mod commands;
 mod context;
-pub mod dev;
 mod doctor;
 mod error;
 mod host;
-pub mod load;
 mod output;
 mod progress;
 #[cfg(test)]

@@ -9,6 +9,8 @@ use proto::text::{format_duration, format_size};
 use serde_json::{Map, Value, json};
 use std::time::{Duration, SystemTime};
 
+pub use proto::text::{count, list};
+
 /// The values of `--format`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
 pub enum Format {
@@ -101,17 +103,6 @@ fn align(mut table: Table) -> String {
         column.set_padding((0, 2));
     }
     table.trim_fmt()
-}
-
-/// Joins `items` with commas.
-pub fn list(items: &[impl ToString]) -> String {
-    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-}
-
-/// Formats a count with a noun that has a regular plural: `1 chunk`, `2 chunks`.
-pub fn count(number: impl ToString, noun: &str) -> String {
-    let number = number.to_string();
-    format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
 }
 
 /// Formats the size of a volume without rounding: `528 KiB`, `1.5 GiB` or `1000000512 bytes`.

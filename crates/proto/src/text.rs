@@ -1,4 +1,4 @@
-//! Parsing and formatting of durations, sizes and dates.
+//! Parsing and formatting of durations, sizes, dates and counts.
 //!
 //! Every command-line option, setting and message uses these functions, so that the whole project accepts and
 //! prints one syntax. Dates are in UTC and are represented as milliseconds since the Unix epoch.
@@ -144,6 +144,17 @@ pub fn format_date(unix_ms: u64) -> String {
     let midnight = (unix_ms / 1000).is_multiple_of(SECONDS_PER_DAY);
     let form = if midnight { "%Y-%m-%d" } else { "%Y-%m-%dT%H:%M:%SZ" };
     date.unwrap_or(DateTime::<chrono::Utc>::MAX_UTC).format(form).to_string()
+}
+
+/// Joins `items` with commas.
+pub fn list(items: &[impl ToString]) -> String {
+    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// Formats a count with a noun that has a regular plural: `1 chunk`, `2 chunks`.
+pub fn count(number: impl ToString, noun: &str) -> String {
+    let number = number.to_string();
+    format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
 }
 
 #[cfg(test)]

@@ -10,7 +10,6 @@ use crate::admin::LocalNode;
 use crate::commands::{runtime, volume};
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
-use crate::load::bench::{self as generator, Job, Measurement};
 use crate::output::{Output, exact_size};
 use crate::progress::Progress;
 use crate::transfer::{interrupt, receive};
@@ -20,6 +19,7 @@ use api::v1::blockd_admin_client::BlockdAdminClient;
 use client::control::{Control, Rpc, request_id};
 use client::nbd_client::{Client, Settings};
 use client::uri::Uri;
+use load::bench::{self as generator, Job, Measurement};
 use proto::text::{format_size, parse_size};
 use rand::{RngCore, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -256,7 +256,9 @@ fn fill_and_test(
             break;
         }
         let job = Job { pattern: test.pattern, block: test.block, depth: test.depth, run_for, span: None };
-        steps.send(Step::Measured(generator::run(uri, &job, Settings::default())?))?;
+        let measurement =
+            generator::run_cancellable(uri, &job, Settings::default(), || interrupt::check().is_err())?;
+        steps.send(Step::Measured(measurement))?;
     }
     client.disconnect();
     Ok(())

@@ -1,9 +1,9 @@
 //! The tests of `blockctl bench`, the promises that their results must keep, and the output.
 
-use crate::load::bench::{Measurement, Pattern};
 use crate::output::{Output, count, drive_id, exact_size, table, text_if};
 use api::v1;
 use clap::ValueEnum;
+use load::bench::{Measurement, Pattern};
 use serde_json::{Value, json};
 use std::collections::HashMap;
 

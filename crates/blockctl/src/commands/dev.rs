@@ -1,12 +1,12 @@
-//! `blockctl dev`: the command line of the development cluster in [`crate::dev`].
+//! `blockctl dev`: the command line of the development cluster in [`dev_cluster`].
 
 use crate::context::Context;
-use crate::dev::{
-    self, DEFAULT_NODES, Daemon, Dashboard, DevCluster, DevError, Options, ProcessState, Role, Signal,
-};
 use crate::error::{CliError, Result, exit};
 use crate::output::{Output, count, list, table};
 use crate::values;
+use dev_cluster::{
+    DEFAULT_NODES, Daemon, Dashboard, DevCluster, DevError, Options, ProcessState, Role, Signal,
+};
 use proto::limits::SHARDS_MAX;
 use proto::text::{format_size, parse_size};
 use serde_json::json;
@@ -85,22 +85,22 @@ impl Command {
                     .await
             }
             Command::Kill { daemons, signal } => {
-                let daemons = dev::resolve(&cluster, &daemons).await?;
+                let daemons = dev_cluster::resolve(&cluster, &daemons).await?;
                 if let Some(output) = context.preview(&format!("send {signal} to {}", list(&daemons))) {
                     return Ok(output);
                 }
                 Ok(affected(
                     "dev.kill/1",
                     &format!("Sent {signal} to"),
-                    &dev::kill(&cluster, &daemons, signal)?,
+                    &dev_cluster::kill(&cluster, &daemons, signal)?,
                 ))
             }
             Command::Start { daemons } => {
-                let daemons = dev::resolve(&cluster, &daemons).await?;
+                let daemons = dev_cluster::resolve(&cluster, &daemons).await?;
                 if let Some(output) = context.preview(&format!("start {}", list(&daemons))) {
                     return Ok(output);
                 }
-                Ok(affected("dev.start/1", "Started", &dev::start(&cluster, &daemons).await?))
+                Ok(affected("dev.start/1", "Started", &dev_cluster::start(&cluster, &daemons).await?))
             }
             Command::Down { wipe } => {
                 let dir = cluster.path().display();
@@ -110,10 +110,10 @@ impl Command {
                     false => context.preview(&format!("stop all daemons in {dir}")),
                 };
                 if let Some(output) = preview {
-                    dev::check_down(&cluster, wipe)?;
+                    dev_cluster::check_down(&cluster, wipe)?;
                     return Ok(output);
                 }
-                let stopped = count(dev::down(&cluster, wipe)?.len(), "daemon");
+                let stopped = count(dev_cluster::down(&cluster, wipe)?.len(), "daemon");
                 let deleted = if wipe { " and deleted the cluster" } else { "" };
                 Ok(Output::message("dev.down/1", format!("Stopped {stopped}{deleted}")))
             }
@@ -127,12 +127,12 @@ async fn up(context: &Context, cluster: &DevCluster, options: &Options, backup: 
     let nodes =
         count(cluster.info().map_or(options.nodes.unwrap_or(DEFAULT_NODES), |info| info.nodes), "node");
     if let Some(output) = context.preview(&format!("start {nodes} in {dir}")) {
-        dev::check_up(cluster, options)?;
+        dev_cluster::check_up(cluster, options)?;
         return Ok(output);
     }
-    let info = dev::up(cluster, options).await?;
+    let info = dev_cluster::up(cluster, options).await?;
     if backup {
-        dev::add_backup_daemons(cluster).await?;
+        dev_cluster::add_backup_daemons(cluster).await?;
     }
     let text = format!(
         "Started 3 metads and {nodes} with {} drives in {dir}\nNBD URI: nbd+unix:///VOLUME?socket={}",
@@ -169,8 +169,9 @@ fn affected(schema: &str, action: &str, daemons: &[Daemon]) -> Output {
 async fn status(cluster: &DevCluster) -> Result<Output> {
     let (mut rows, mut processes) = (Vec::new(), Vec::new());
     for daemon in cluster.daemons()? {
-        let process = dev::Process::find(cluster, daemon)?;
-        let (pid, state) = (process.map(|p| p.pid), process.map_or(ProcessState::Dead, dev::Process::state));
+        let process = dev_cluster::Process::find(cluster, daemon)?;
+        let (pid, state) =
+            (process.map(|p| p.pid), process.map_or(ProcessState::Dead, dev_cluster::Process::state));
         let (socket, address) = match daemon.role {
             Role::Blockd => (Some(cluster.nbd_socket(daemon.number).display().to_string()), None),
             Role::Backup => (Some(cluster.backup_socket(daemon.number).display().to_string()), None),

@@ -1,14 +1,14 @@
-//! `blockctl load`: the command line of the load generator in [`crate::load`].
+//! `blockctl load`: the command line of the load generator in [`load`].
 
 use crate::change::check_creatable;
 use crate::context::Context;
 use crate::error::{CliError, Result, exit};
-use crate::load::{self, CheckOptions, Options};
-use crate::output::Output;
+use crate::output::{Output, details};
 use crate::values;
 use client::nbd_client::{Client, Settings};
 use client::uri::Uri;
-use proto::text::{format_duration, parse_size};
+use load::{CheckOptions, Options, Report};
+use proto::text::{format_duration, format_size, parse_size};
 use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -74,7 +74,7 @@ impl Load {
         if let Some(Command::Check { uri, log, flushed_only }) = self.command {
             let options = CheckOptions { uri, log, flushed_only, settings: Settings::default() };
             let report = load::check(&options).map_err(load_error)?;
-            return Ok(format_report("load.check/1", &report, report.ok()));
+            return Ok(format_report("load.check/1", &report, report.to_string(), report.ok()));
         }
         let (uri, log) = self.uri.zip(self.log).expect("clap requires both unless there is a subcommand");
         let (volume, duration) = (&uri.export, format_duration(self.secs));
@@ -96,14 +96,38 @@ impl Load {
             ..Options::new(uri, log)
         };
         let report = load::run(&options).map_err(load_error)?;
-        Ok(format_report("load/1", &report, report.ok()))
+        Ok(format_report("load/1", &report, describe(&report), report.ok()))
     }
 }
 
-fn format_report(schema: &str, report: &(impl serde::Serialize + Display), ok: bool) -> Output {
+fn describe(report: &Report) -> String {
+    let Report { writes, flushes, errors, unknown, reconnects, iops, .. } = report;
+    let [p50, p99, max, longest, gap, gap_end, elapsed] = [
+        report.p50_us,
+        report.p99_us,
+        report.max_us,
+        report.longest_us,
+        report.longest_gap_us,
+        report.longest_gap_ended_us,
+        report.elapsed_us,
+    ]
+    .map(|micros| format!("{:.2?}", Duration::from_micros(micros)));
+    details(&[
+        ("Writes", format!("{writes} ({}) in {elapsed}, {iops} IOPS", format_size(report.bytes))),
+        ("Flushes", flushes.to_string()),
+        ("Write latency", format!("p50 {p50}, p99 {p99}, max {max}")),
+        ("Slowest request", longest),
+        ("Longest stall", format!("{gap}, ending at {gap_end}")),
+        ("Errors", format!("{errors} (writes with unknown outcome: {unknown}, reconnects: {reconnects})")),
+        ("First error", report.first_error.clone().unwrap_or_default()),
+        ("Connection lost", report.connection_error.clone().unwrap_or_default()),
+    ])
+}
+
+fn format_report(schema: &str, report: &impl serde::Serialize, text: String, ok: bool) -> Output {
     let mut json = serde_json::to_value(report).expect("reports serialize");
     json["ok"] = ok.into();
-    Output::new(schema, json, report.to_string()).fail_unless(ok)
+    Output::new(schema, json, text).fail_unless(ok)
 }
 
 fn load_error(error: impl Display) -> CliError {

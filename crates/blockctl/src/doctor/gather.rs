@@ -3,13 +3,13 @@
 use super::evidence::{Evidence, Metad};
 use crate::admin;
 use crate::context::Context;
-use crate::dev::Role;
 use crate::error::{CliError, Result, exit};
 use crate::output::now_ms;
 use api::error::root_cause;
 use api::v1::blockd_admin_client::BlockdAdminClient;
 use api::v1::{self, ClusterSample};
 use client::control::{Control, ControlError, Rpc, connect};
+use dev_cluster::Role;
 use pki::{Subject, Tls};
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -4,8 +4,8 @@
 use crate::history::History;
 use crate::rng::Rng;
 use crate::workload::attachment::{Connector, Placement};
-use blockctl::load::{BlockContent, Stamp};
 use client::nbd_client::{Client, Error};
+use load::{BlockContent, Stamp};
 use nbd::Errno;
 use nbd::client::{Command, Outcome as NbdOutcome};
 use oracle::history::Span;

@@ -1,9 +1,9 @@
 //! `blockctl volume salvage`: runs `blockd salvage` and formats its JSON report.
 
 use crate::context::Context;
-use crate::dev::sibling_program;
 use crate::error::{CliError, Result, exit};
 use crate::output::{Format, Output, table};
+use dev_cluster::sibling_program;
 use proto::text::{format_size, parse_size};
 use serde_json::Value;
 use std::path::{Path, PathBuf};

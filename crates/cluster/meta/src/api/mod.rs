@@ -13,8 +13,4 @@ pub mod stale;
 pub mod validate;
 pub mod view;
 
-/// Formats a count with a noun that has a regular plural: `1 chunk`, `2 chunks`.
-pub(crate) fn counted(number: impl std::fmt::Display, noun: &str) -> String {
-    let number = number.to_string();
-    format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
-}
+pub(crate) use proto::text::count as counted;

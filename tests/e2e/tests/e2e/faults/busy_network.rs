@@ -10,9 +10,9 @@
 use super::power_loss::forgetful::{Disk, NEEDS};
 use crate::REPLICAS;
 use anyhow::{Context, Result, ensure};
-use blockctl::load::bench::{self, Job, Measurement, Pattern};
 use client::nbd_client::Settings;
 use e2e::{Cluster, Host, Json, Run, prerequisites};
+use load::bench::{self, Job, Measurement, Pattern};
 use std::process::Command;
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,7 @@
 //! Runs the load generator, its check, the benchmark and the NBD client against an in-memory server that
 //! injects faults.
-#![allow(clippy::unwrap_used, reason = "a test's failures may panic")]
 
-use blockctl::load::{self, CheckOptions, CheckReport, Options};
+use crate::{CheckOptions, CheckReport, Options};
 use client::memory_server::{Faults, Shared, spawn};
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
@@ -41,7 +40,8 @@ impl Fixture {
     }
     fn check(&self, flushed_only: bool) -> CheckReport {
         let settings = Settings::default();
-        load::check(&CheckOptions { uri: self.uri.clone(), log: self.log(), flushed_only, settings }).unwrap()
+        crate::check(&CheckOptions { uri: self.uri.clone(), log: self.log(), flushed_only, settings })
+            .unwrap()
     }
     fn client(&self) -> Client {
         Client::connect(&self.uri, Settings::default()).unwrap()
@@ -55,15 +55,15 @@ impl Fixture {
 fn a_correct_disk_passes_after_several_runs() {
     let fixture = Fixture::new();
     for _ in 0..2 {
-        let report = load::run(&fixture.options(200)).unwrap();
-        assert!(report.ok(), "{report}");
-        assert!(report.writes > 100 && report.flushes > 2, "{report}");
+        let report = crate::run(&fixture.options(200)).unwrap();
+        assert!(report.ok(), "{report:?}");
+        assert!(report.writes > 100 && report.flushes > 2, "{report:?}");
         assert!(report.p50_us <= report.p99_us && report.p99_us <= report.max_us);
         assert!(report.longest_gap_us > 0 && report.unknown == 0);
     }
     for flushed_only in [false, true] {
         let report = fixture.check(flushed_only);
-        assert!(report.ok(), "{report}");
+        assert!(report.ok(), "{report:?}");
         assert_eq!((report.runs, report.unknown), (2, 0));
         assert!(report.blocks > 1000 && report.acknowledged == report.writes);
     }
@@ -72,12 +72,12 @@ fn a_correct_disk_passes_after_several_runs() {
 #[test]
 fn lost_writes_are_detected() {
     let fixture = Fixture::new();
-    load::run(&fixture.options(100)).unwrap();
+    crate::run(&fixture.options(100)).unwrap();
     fixture.set_fault(|f| &f.lose_writes, true);
-    load::run(&fixture.options(20)).unwrap();
+    crate::run(&fixture.options(20)).unwrap();
     fixture.set_fault(|f| &f.lose_writes, false);
     let report = fixture.check(false);
-    assert!(!report.ok() && report.missing > 0 && report.torn == 0, "{report}");
+    assert!(!report.ok() && report.missing > 0 && report.torn == 0, "{report:?}");
     assert!(!report.findings.is_empty());
     // The run ended with a flush, so the writes are also missing if only flushed writes count.
     assert!(!fixture.check(true).ok());
@@ -86,11 +86,11 @@ fn lost_writes_are_detected() {
 #[test]
 fn torn_writes_are_detected() {
     let fixture = Fixture::new();
-    load::run(&fixture.options(100)).unwrap();
+    crate::run(&fixture.options(100)).unwrap();
     fixture.set_fault(|f| &f.tear_writes, true);
-    load::run(&fixture.options(20)).unwrap();
+    crate::run(&fixture.options(20)).unwrap();
     let report = fixture.check(false);
-    assert!(report.torn > 0, "{report}");
+    assert!(report.torn > 0, "{report:?}");
 }
 
 #[test]
@@ -98,18 +98,18 @@ fn zeroed_outdated_and_misplaced_blocks_are_detected() {
     let fixture = Fixture::new();
     let mut options = fixture.options(300);
     options.span = Some(64 * 4096);
-    load::run(&options).unwrap();
+    crate::run(&options).unwrap();
     assert!(fixture.check(false).ok());
     let mut client = fixture.client();
     let before = client.read(5 * 4096, 4096).unwrap();
     client.write(5 * 4096, &[0; 4096]).unwrap();
     let report = fixture.check(false);
-    assert_eq!((report.missing, report.torn), (1, 0), "{report}");
+    assert_eq!((report.missing, report.torn), (1, 0), "{report:?}");
     assert_eq!(report.findings[0].offset, 5 * 4096);
     // Replace a block with its contents from an older run.
     client.write(5 * 4096, &before).unwrap();
     options.seed = Some(2);
-    load::run(&options).unwrap();
+    crate::run(&options).unwrap();
     assert!(fixture.check(false).ok());
     client.write(5 * 4096, &before).unwrap();
     assert_eq!(fixture.check(false).missing, 1);
@@ -121,12 +121,12 @@ fn zeroed_outdated_and_misplaced_blocks_are_detected() {
 #[test]
 fn unflushed_writes_may_be_lost_when_only_flushed_ones_count() {
     let fixture = Fixture::new();
-    load::run(&fixture.options(100)).unwrap();
+    crate::run(&fixture.options(100)).unwrap();
     fixture.set_fault(|f| &f.lose_writes, true);
     // This run's only flush is the final one. Remove it from the log, as if the generator had been killed.
     let mut options = fixture.options(20);
     options.flush_every = Duration::from_secs(100);
-    load::run(&options).unwrap();
+    crate::run(&options).unwrap();
     let text = std::fs::read_to_string(fixture.log()).unwrap();
     let end = text.rfind("\nF ").unwrap() + 1;
     // FUA writes are durable without a flush, so remove their acknowledgements too.
@@ -143,15 +143,15 @@ fn unflushed_writes_may_be_lost_when_only_flushed_ones_count() {
     std::fs::write(fixture.log(), format!("{}{edited}", &text[..second])).unwrap();
     assert!(!fixture.check(false).ok());
     let report = fixture.check(true);
-    assert!(report.ok(), "{report}");
+    assert!(report.ok(), "{report:?}");
 }
 
 #[test]
 fn errors_are_counted_and_leave_writes_unknown() {
     let fixture = Fixture::new();
     fixture.set_fault(|f| &f.fail_writes, true);
-    let report = load::run(&fixture.options(20)).unwrap();
-    assert!(!report.ok() && report.errors > 0 && report.unknown == report.errors, "{report}");
+    let report = crate::run(&fixture.options(20)).unwrap();
+    assert!(!report.ok() && report.errors > 0 && report.unknown == report.errors, "{report:?}");
     assert_eq!(report.first_error.as_deref(), Some("input/output error"));
     assert!(fixture.check(false).ok(), "nothing was acknowledged");
 }
@@ -160,15 +160,15 @@ fn errors_are_counted_and_leave_writes_unknown() {
 fn a_lost_connection_ends_a_run_unless_it_may_reconnect() {
     let fixture = Fixture::new();
     fixture.shared.faults.drop_after.store(500, Ordering::Relaxed);
-    let report = load::run(&fixture.options(400)).unwrap();
-    assert!(!report.ok() && report.connection_error.is_some() && report.reconnects == 0, "{report}");
+    let report = crate::run(&fixture.options(400)).unwrap();
+    assert!(!report.ok() && report.connection_error.is_some() && report.reconnects == 0, "{report:?}");
     let mut options = fixture.options(400);
     options.reconnect = Some(Duration::from_secs(5));
-    let report = load::run(&options).unwrap();
-    assert!(report.ok() && report.reconnects > 0 && report.unknown > 0, "{report}");
+    let report = crate::run(&options).unwrap();
+    assert!(report.ok() && report.reconnects > 0 && report.unknown > 0, "{report:?}");
     fixture.shared.faults.drop_after.store(0, Ordering::Relaxed);
     let report = fixture.check(false);
-    assert!(report.ok() && report.unknown > 0, "{report}");
+    assert!(report.ok() && report.unknown > 0, "{report:?}");
 }
 
 #[test]
@@ -181,11 +181,11 @@ fn a_stall_is_reported_as_the_longest_gap() {
         std::thread::sleep(Duration::from_millis(150));
         shared.faults.freeze.store(false, Ordering::Relaxed);
     });
-    let report = load::run(&fixture.options(400)).unwrap();
+    let report = crate::run(&fixture.options(400)).unwrap();
     freezer.join().unwrap();
-    assert!(report.ok(), "{report}");
-    assert!((130_000..2_000_000).contains(&report.longest_gap_us), "{report}");
-    assert!(report.longest_gap_ended_us > 200_000, "{report}");
+    assert!(report.ok(), "{report:?}");
+    assert!((130_000..2_000_000).contains(&report.longest_gap_us), "{report:?}");
+    assert!(report.longest_gap_ended_us > 200_000, "{report:?}");
 }
 
 #[test]
@@ -193,9 +193,9 @@ fn a_missing_server_or_export_is_an_error() {
     let fixture = Fixture::new();
     let mut options = fixture.options(100);
     options.uri = Uri::unix(fixture.dir.path().join("none"), "vol");
-    assert!(matches!(load::run(&options), Err(load::LoadError::Connect { .. })));
+    assert!(matches!(crate::run(&options), Err(crate::LoadError::Connect { .. })));
     options.uri = Uri { export: "other".into(), ..fixture.uri.clone() };
-    let Err(load::LoadError::Connect { source: Error::Refused { message, .. }, .. }) = load::run(&options)
+    let Err(crate::LoadError::Connect { source: Error::Refused { message, .. }, .. }) = crate::run(&options)
     else {
         panic!("the export does not exist")
     };
@@ -248,7 +248,7 @@ fn requests_that_overflow_the_socket_buffers_do_not_deadlock() {
 
 #[test]
 fn bench_measures_every_pattern() {
-    use blockctl::load::bench::{BenchError, Job, Pattern, run};
+    use crate::bench::{BenchError, Job, Pattern, run};
     let fixture = Fixture::new();
     for pattern in [Pattern::RandWrite, Pattern::RandRead, Pattern::Write, Pattern::Read, Pattern::Commit] {
         for (block, depth) in [(4096, 1), (4096, 32), (1 << 20, 8)] {

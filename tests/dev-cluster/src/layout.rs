@@ -13,7 +13,7 @@
 //! clock-offset    A duration by which tests advance the clock of the backup daemons.
 //! ```
 
-use super::{DevError, Result, SOCKET_PATH_MAX, io_error, read_optional};
+use crate::{DevError, Result, SOCKET_PATH_MAX, io_error, read_optional};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -7,6 +7,8 @@
 //! log may therefore lack an acknowledgement, but it never contains one that the server did not send.
 //!
 //! [`bench`](mod@bench) is a simpler generator that only measures performance.
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 pub mod bench;
 mod check;
@@ -14,6 +16,8 @@ mod histogram;
 mod log;
 mod run;
 mod stamp;
+#[cfg(test)]
+mod tests;
 
 pub use check::{CheckError, CheckOptions, CheckReport, Finding, check};
 pub use log::LogError;

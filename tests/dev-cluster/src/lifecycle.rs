@@ -1,8 +1,8 @@
 //! Starting, signalling and stopping the daemons of an existing cluster, and waiting until they are ready.
 
-use super::layout::{Daemon, DevCluster, Role};
-use super::process::{Process, ProcessState, Signal, Spawned, kill_child};
-use super::{DevError, Result, io_error};
+use crate::layout::{Daemon, DevCluster, Role};
+use crate::process::{Process, ProcessState, Signal, Spawned, kill_child};
+use crate::{DevError, Result, io_error};
 use api::v1;
 use api::v1::blockd_admin_client::BlockdAdminClient;
 use client::control::{self, Control, LocalRpc, Rpc};
@@ -33,7 +33,7 @@ pub async fn resolve(cluster: &DevCluster, names: &[String]) -> Result<Vec<Daemo
             ("all", _) => selected.extend(&all),
             ("metad-leader", _) => selected.push(find_leader(cluster).await?),
             _ => {
-                let known = crate::output::list(&all) + ", metad-leader, all";
+                let known = proto::text::list(&all) + ", metad-leader, all";
                 return Err(DevError::UnknownDaemon { name: name.clone(), known });
             }
         }

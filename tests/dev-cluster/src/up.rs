@@ -3,11 +3,11 @@
 //! Creation either completes or leaves nothing behind. Errors and Ctrl-C drop the [`Creation`], which cleans
 //! up. After SIGKILL, the marker file lets `dev down --wipe` do so.
 
-use super::dashboard::ensure_token;
-use super::layout::{ClusterInfo, CreationMarker, Daemon, DevCluster, Role};
-use super::lifecycle::{POLL_INTERVAL, READY_TIMEOUT, start, wait_for_metads, wait_for_nodes};
-use super::process::{Spawned, kill_child, sibling_program};
-use super::{DevError, Result, io_error};
+use crate::dashboard::ensure_token;
+use crate::layout::{ClusterInfo, CreationMarker, Daemon, DevCluster, Role};
+use crate::lifecycle::{POLL_INTERVAL, READY_TIMEOUT, start, wait_for_metads, wait_for_nodes};
+use crate::process::{Spawned, kill_child, sibling_program};
+use crate::{DevError, Result, io_error};
 use api::v1;
 use client::control::{Control, LocalRpc, Rpc, call_local, request_id};
 use proto::limits::{JOURNAL_DIVISOR, JOURNAL_MAX, JOURNAL_MIN};
@@ -304,7 +304,7 @@ fn write_durably(path: &Path, text: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dev::{Process, ProcessState, down};
+    use crate::{Process, ProcessState, down};
 
     fn new_cluster() -> (tempfile::TempDir, DevCluster) {
         let dir = tempfile::tempdir().unwrap();

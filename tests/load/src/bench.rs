@@ -3,8 +3,7 @@
 //! It is for machines without fio, and for separating the server's cost from that of a particular client.
 //! Unlike [`run`](super::run()), it does not verify any data.
 
-use super::histogram::Histogram;
-use crate::transfer::interrupt;
+use crate::histogram::Histogram;
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
 use nbd::client::{Command, Outcome};
@@ -105,12 +104,26 @@ pub enum BenchError {
     Unaligned(u32),
 }
 
-/// Runs one benchmark. It ends early if the command has deferred a signal.
+/// Runs one benchmark.
 ///
 /// # Errors
 ///
 /// Fails if the job is invalid, or as soon as any request fails.
 pub fn run(uri: &Uri, job: &Job, settings: Settings) -> Result<Measurement, BenchError> {
+    run_cancellable(uri, job, settings, || false)
+}
+
+/// Like [`run`], but sends no further requests once `is_cancelled` returns true.
+///
+/// # Errors
+///
+/// As for [`run`].
+pub fn run_cancellable(
+    uri: &Uri,
+    job: &Job,
+    settings: Settings,
+    is_cancelled: fn() -> bool,
+) -> Result<Measurement, BenchError> {
     if job.block == 0 || !job.block.is_multiple_of(512) {
         return Err(BenchError::Unaligned(job.block));
     }
@@ -132,7 +145,7 @@ pub fn run(uri: &Uri, job: &Job, settings: Settings) -> Result<Measurement, Benc
     let mut latency = Histogram::default();
     loop {
         let now = Instant::now();
-        while now < end && sent.len() < job.depth.max(1) && interrupt::check().is_ok() {
+        while now < end && sent.len() < job.depth.max(1) && !is_cancelled() {
             index = if job.pattern.is_random() { rng.random_range(0..count) } else { (index + 1) % count };
             let offset = index * u64::from(job.block);
             let command = if job.pattern.is_read() {

@@ -6,8 +6,8 @@
 //! For each block, only the writes that a read may still return are kept. Superseded writes are dropped while
 //! the log is read, so memory use depends on the number of blocks, not on the number of writes.
 
-use super::log::{self, Line, LogError};
-use super::stamp::{BlockContent, Stamp};
+use crate::log::{self, Line, LogError};
+use crate::stamp::{BlockContent, Stamp};
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
 use nbd::Errno;

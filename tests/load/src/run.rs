@@ -6,9 +6,9 @@
 //! - A request's log line reaches the kernel before the request reaches the socket.
 //! - A write without a reply keeps an unknown outcome. It is never resent.
 
-use super::histogram::Histogram;
-use super::log::{Line, Writer};
-use super::stamp::Stamp;
+use crate::histogram::Histogram;
+use crate::log::{Line, Writer};
+use crate::stamp::Stamp;
 use client::nbd_client::{Client, Completion, Error, Settings};
 use client::uri::Uri;
 use nbd::client::Command;
@@ -130,38 +130,6 @@ impl Report {
     #[must_use]
     pub fn ok(&self) -> bool {
         self.errors == 0 && self.connection_error.is_none() && self.writes > 0
-    }
-}
-
-impl std::fmt::Display for Report {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Report { writes, flushes, errors, unknown, reconnects, iops, .. } = self;
-        let [p50, p99, max, longest, gap, gap_end, elapsed] = [
-            self.p50_us,
-            self.p99_us,
-            self.max_us,
-            self.longest_us,
-            self.longest_gap_us,
-            self.longest_gap_ended_us,
-            self.elapsed_us,
-        ]
-        .map(|micros| format!("{:.2?}", Duration::from_micros(micros)));
-        f.write_str(&crate::output::details(&[
-            (
-                "Writes",
-                format!("{writes} ({}) in {elapsed}, {iops} IOPS", proto::text::format_size(self.bytes)),
-            ),
-            ("Flushes", flushes.to_string()),
-            ("Write latency", format!("p50 {p50}, p99 {p99}, max {max}")),
-            ("Slowest request", longest),
-            ("Longest stall", format!("{gap}, ending at {gap_end}")),
-            (
-                "Errors",
-                format!("{errors} (writes with unknown outcome: {unknown}, reconnects: {reconnects})"),
-            ),
-            ("First error", self.first_error.clone().unwrap_or_default()),
-            ("Connection lost", self.connection_error.clone().unwrap_or_default()),
-        ]))
     }
 }
 

@@ -3,6 +3,8 @@
 //! No supervisor process exists. Each `blockctl dev` command finds the cluster's state in the directory
 //! ([`DevCluster`]), acts, and exits. A process is identified by its PID together with its start time, and is
 //! signalled through a pidfd, so an unrelated process that reuses the PID is never affected ([`Process`]).
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 mod dashboard;
 mod layout;
@@ -44,7 +46,7 @@ pub enum DevError {
     NoSpace { path: PathBuf, free: u64, needed: u64 },
     #[error(
         "the existing cluster has {} with drives of {}",
-        crate::output::count(nodes, "node"),
+        proto::text::count(nodes, "node"),
         format_size(*.drive_size)
     )]
     SizeMismatch { nodes: u32, drive_size: u64 },
