@@ -2,9 +2,10 @@
 
 use crate::tls::{Security, channel};
 use crate::v1::enrollment_service_client::EnrollmentServiceClient;
-use crate::v1::{Certificates, EnrollRequest, ErrorDetail, MetadMember};
+use crate::v1::{Certificates, EnrollRequest, MetadMember};
 use crate::{dry_run, error};
 use pki::{Certificate, Credential, Key, Token};
+use proto::error::{ErrorCode, Failure};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
@@ -15,8 +16,6 @@ pub const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 pub const CREDENTIAL_FILE: &str = "credential.pem";
 /// The file that holds the key until it has a certificate. A retry must present the same key.
 pub const KEY_FILE: &str = "key.pem";
-/// The error code with which [`enroll`] reports that it reached no leader.
-pub const UNREACHABLE: u32 = 2103;
 
 /// How long [`enroll`] looks for a leader, and how long one attempt may take.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,7 +47,7 @@ impl Certificates {
 /// and the public key in `request` are filled in. `run` marks a dry run.
 ///
 /// # Errors
-/// Returns the leader's refusal, or [`UNREACHABLE`] if no leader has responded after about five seconds.
+/// Returns the leader's refusal, or [`ErrorCode::JOIN_UNREACHABLE`] if no leader has responded after about five seconds.
 pub async fn enroll(
     token: &Token,
     key: &Key,
@@ -73,7 +72,7 @@ pub async fn enroll(
             Err(status) => status,
         };
         match error::detail(&status) {
-            Some(detail) if detail.code == error::NOT_LEADER => {
+            Some(detail) if detail.error_code() == ErrorCode::NOT_LEADER => {
                 leader = detail.leader.filter(|leader| !leader.is_empty());
             }
             // An unknown outcome is resolved by the retry.
@@ -85,13 +84,9 @@ pub async fn enroll(
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
     let failures: Vec<_> = failures.iter().map(|(address, cause)| format!("{address}: {cause}")).collect();
-    let detail = ErrorDetail {
-        code: UNREACHABLE,
-        message: "cannot reach the cluster that the join token names".into(),
-        cause: failures.join("; "),
-        fix: "check that its metads are running, and that no firewall blocks their port".into(),
-        leader: None,
-        exit_code: proto::exit::UNREACHABLE.into(),
-    };
-    Err(error::status(Code::Unavailable, &detail))
+    let failure =
+        Failure::new(ErrorCode::JOIN_UNREACHABLE, "cannot reach the cluster that the join token names")
+            .cause(failures.join("; "))
+            .fix("check that its metads are running, and that no firewall blocks their port");
+    Err(error::status(Code::Unavailable, &failure.into()))
 }

@@ -1,7 +1,9 @@
-//! Conversion between [`ErrorDetail`] and gRPC statuses.
+//! Conversion between [`Failure`], its protobuf form [`ErrorDetail`], and gRPC statuses.
 
 use crate::v1::ErrorDetail;
 use prost::Message;
+use proto::error::{ErrorCode, Failure};
+use proto::exit;
 use tonic::{Code, Status};
 
 /// The lengths in bytes to which the texts of an error are shortened. A status travels in HTTP/2 headers, which are
@@ -9,6 +11,47 @@ use tonic::{Code, Status};
 const MESSAGE_MAX: usize = 1000;
 const CAUSE_MAX: usize = 4000;
 const FIX_MAX: usize = 2000;
+
+impl ErrorDetail {
+    /// Returns the kind of error.
+    #[must_use]
+    pub fn error_code(&self) -> ErrorCode {
+        ErrorCode::received(self.code)
+    }
+}
+
+impl From<Failure> for ErrorDetail {
+    fn from(Failure { code, exit, message, cause, fix }: Failure) -> ErrorDetail {
+        ErrorDetail { code: code.number(), message, cause, fix, leader: None, exit_code: exit.into() }
+    }
+}
+
+impl From<ErrorDetail> for Failure {
+    fn from(detail: ErrorDetail) -> Failure {
+        let exit = u8::try_from(detail.exit_code).ok().filter(|exit| *exit != 0).unwrap_or(exit::FAILURE);
+        // An older metad responds to an unknown call without a message.
+        let message =
+            if detail.message.is_empty() { "metad does not support the request" } else { &detail.message };
+        Failure::new(detail.error_code(), message).with_exit(exit).cause(detail.cause).fix(detail.fix)
+    }
+}
+
+/// Builds the status of a refused request.
+///
+/// It is never `UNAVAILABLE`, because a client would then repeat the request at another metad.
+#[must_use]
+pub fn refusal(failure: Failure) -> Status {
+    let code = match failure.exit {
+        exit::USAGE => Code::InvalidArgument,
+        exit::NOT_FOUND => Code::NotFound,
+        exit::CONFLICT => Code::AlreadyExists,
+        exit::PERMISSION => Code::PermissionDenied,
+        exit::FULL => Code::ResourceExhausted,
+        exit::UNKNOWN_OUTCOME => Code::Unknown,
+        _ => Code::FailedPrecondition,
+    };
+    status(code, &failure.into())
+}
 
 /// Builds a status that carries `detail` and uses its `message` as the status message. Very long texts are shortened.
 #[must_use]
@@ -39,7 +82,7 @@ pub fn not_leader(leader: Option<String>) -> Status {
     status(
         Code::Unavailable,
         &ErrorDetail {
-            code: NOT_LEADER,
+            code: ErrorCode::NOT_LEADER.number(),
             message: "this metad is not the leader".into(),
             cause: leader
                 .as_ref()
@@ -59,9 +102,6 @@ pub fn root_cause(status: &Status) -> String {
     sources.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
-/// Error code of [`not_leader`].
-pub const NOT_LEADER: u32 = 1901;
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -70,7 +110,7 @@ mod tests {
     fn error_detail_round_trips_through_a_status() {
         let s = not_leader(Some("127.0.0.1:7".into()));
         let d = detail(&s).unwrap();
-        assert_eq!((d.code, d.leader.as_deref()), (NOT_LEADER, Some("127.0.0.1:7")));
+        assert_eq!((d.error_code(), d.leader.as_deref()), (ErrorCode::NOT_LEADER, Some("127.0.0.1:7")));
         assert!(detail(&Status::internal("x")).is_none());
     }
 

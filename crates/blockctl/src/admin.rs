@@ -1,7 +1,7 @@
 //! Connections to a node's admin socket, for the commands that talk to blockd instead of metad.
 
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use std::error::Error;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ impl LocalNode {
     /// Returns the path of the node's admin socket.
     pub fn admin_socket(&self, context: &Context) -> Result<PathBuf> {
         if self.node.is_some() && context.dir.is_none() {
-            return Err(CliError::usage(
+            return Err(Failure::usage(
                 "--node selects a node of a development cluster, and needs --dir",
                 "run the command on that node's host, without --node",
             ));
@@ -52,7 +52,7 @@ fn socket_of(context: &Context, node: Option<&str>, socket: &Path) -> Result<Pat
             let Some(daemon) = cluster.daemons()?.into_iter().find(|daemon| daemon.to_string() == node)
             else {
                 let message = format!("the development cluster has no node \"{node}\"");
-                return Err(CliError::new(1007, exit::NOT_FOUND, message).fix("blockctl dev status"));
+                return Err(Failure::new(ErrorCode::NOT_FOUND, message).fix("blockctl dev status"));
             };
             cluster.admin_socket(daemon.number)
         }
@@ -67,7 +67,7 @@ pub async fn connect_socket(socket: &Path) -> Result<Channel> {
     client::control::with_keepalive(endpoint).connect().await.map_err(failed)
 }
 
-fn connect_error(socket: &Path, error: &(dyn Error + 'static)) -> CliError {
+fn connect_error(socket: &Path, error: &(dyn Error + 'static)) -> Failure {
     let chain = || std::iter::successors(Some(error), |&error| error.source());
     // The outermost error is only "transport error", and some layers repeat the message of the layer below.
     let mut cause = error.to_string();
@@ -78,34 +78,35 @@ fn connect_error(socket: &Path, error: &(dyn Error + 'static)) -> CliError {
     }
     let mut io_errors = chain().filter_map(|error| error.downcast_ref::<std::io::Error>());
     if io_errors.any(|error| error.kind() == ErrorKind::PermissionDenied) {
-        return CliError::new(1912, exit::PERMISSION, format!("permission denied for {}", socket.display()))
-            .cause(cause)
-            .fix("run the command as the user that runs blockd, or as root");
+        return Failure::new(
+            ErrorCode::PERMISSION_DENIED,
+            format!("permission denied for {}", socket.display()),
+        )
+        .cause(cause)
+        .fix("run the command as the user that runs blockd, or as root");
     }
-    CliError::new(1908, exit::UNREACHABLE, format!("cannot reach blockd at {}", socket.display()))
+    Failure::new(ErrorCode::BLOCKD_UNREACHABLE, format!("cannot reach blockd at {}", socket.display()))
         .cause(cause)
         .fix("start blockd (on a new host: blockctl cluster init or join), or give its admin socket with --socket")
 }
 
 /// Converts the failure of a request to blockd.
-impl From<Status> for CliError {
-    fn from(status: Status) -> CliError {
-        if let Some(detail) = api::error::detail(&status) {
-            return detail.into();
-        }
-        // These codes come from the transport: the connection broke, or a keepalive timed out.
-        if matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled) {
-            return CliError::new(1908, exit::UNREACHABLE, "lost the connection to blockd")
-                .cause(status.message())
-                .fix("check that blockd is running (systemctl status blockd), then run the command again");
-        }
-        // In a plain message from blockd, the first sentence is the problem and the rest is the remedy.
-        let (message, fix) = status.message().split_once(". ").unwrap_or((status.message(), ""));
-        let fix = fix.strip_prefix("Remedy: ").unwrap_or(fix);
-        CliError::new(1911, exit::FAILURE, message)
-            .cause(format!("blockd returned the gRPC status {:?}", status.code()))
-            .fix(if fix.is_empty() { "check blockd's log" } else { fix })
+pub fn failure(status: Status) -> Failure {
+    if let Some(detail) = api::error::detail(&status) {
+        return detail.into();
     }
+    // These codes come from the transport: the connection broke, or a keepalive timed out.
+    if matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled) {
+        return Failure::new(ErrorCode::BLOCKD_UNREACHABLE, "lost the connection to blockd")
+            .cause(status.message())
+            .fix("check that blockd is running (systemctl status blockd), then run the command again");
+    }
+    // In a plain message from blockd, the first sentence is the problem and the rest is the remedy.
+    let (message, fix) = status.message().split_once(". ").unwrap_or((status.message(), ""));
+    let fix = fix.strip_prefix("Remedy: ").unwrap_or(fix);
+    Failure::new(ErrorCode::BLOCKD_REFUSED, message)
+        .cause(format!("blockd returned the gRPC status {:?}", status.code()))
+        .fix(if fix.is_empty() { "check blockd's log" } else { fix })
 }
 
 #[cfg(test)]
@@ -125,10 +126,10 @@ mod tests {
             )
         };
         let denied = for_errno(13);
-        assert_eq!((denied.code, denied.exit), (1912, exit::PERMISSION));
+        assert_eq!((denied.code, denied.exit), (ErrorCode::PERMISSION_DENIED, proto::exit::PERMISSION));
         assert!(denied.cause.starts_with("transport error: Permission denied"), "{denied}");
         let missing = for_errno(2);
-        assert_eq!((missing.code, missing.exit), (1908, exit::UNREACHABLE));
+        assert_eq!((missing.code, missing.exit), (ErrorCode::BLOCKD_UNREACHABLE, proto::exit::UNREACHABLE));
         assert!(missing.cause.contains("No such file"), "{missing}");
     }
 }

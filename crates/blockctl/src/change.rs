@@ -3,7 +3,7 @@
 //! With `--dry-run`, a handler sends the same requests as without it. metad evaluates them without committing
 //! anything ([`api::dry_run`]), so a refusal is the same in both cases.
 
-use crate::error::{CliError, Result};
+use crate::error::{Failure, Result};
 use crate::output::{Output, list, text_if};
 use api::dry_run;
 use client::control::{Control, LocalRpc, Rpc, RpcResult, call_local};
@@ -65,7 +65,7 @@ impl Change {
     }
 
     /// Adds to `error` the items that a command with several items had completed before it failed.
-    pub fn failed_after(&self, items: &[impl ToString], error: CliError) -> CliError {
+    pub fn failed_after(&self, items: &[impl ToString], error: Failure) -> Failure {
         let completed = !items.is_empty() && self.dry_run.is_none();
         error.cause(text_if(completed, format!("completed so far: {}", list(items))))
     }

@@ -2,7 +2,7 @@
 //! only describe a change.
 
 use crate::change::Change;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Format, Output};
 use client::control::{Control, DEFAULT_TIMEOUT, is_socket};
 use client::discovery::{LOCAL_SOCKET, discover};
@@ -57,7 +57,7 @@ impl Context {
         match self.endpoints()?.into_iter().next() {
             Some(socket) if is_socket(&socket) => Ok(socket),
             None if self.config.is_none() => Ok(LOCAL_SOCKET.into()),
-            _ => Err(CliError::usage(
+            _ => Err(Failure::usage(
                 "this command works only through a metad's local socket",
                 "run it as root on that metad's host, without --endpoint and --config",
             )),
@@ -105,12 +105,12 @@ impl Context {
         if std::io::stdin().is_terminal() {
             eprint!("This will {action}.\nType \"{name}\" to confirm: ");
             let mut typed = String::new();
-            std::io::stdin().read_line(&mut typed).map_err(|e| CliError::io("the terminal", &e))?;
+            std::io::stdin().read_line(&mut typed).map_err(|e| Failure::io("the terminal", &e))?;
             if typed.trim() == name {
                 return Ok(None);
             }
         }
-        Err(CliError::new(1921, exit::USAGE, format!("confirmation is required to {action}"))
+        Err(Failure::new(ErrorCode::NOT_CONFIRMED, format!("confirmation is required to {action}"))
             .cause("the action is destructive and was not confirmed")
             .fix("run the command again with --yes, or preview it with --dry-run"))
     }

@@ -2,7 +2,7 @@
 //!
 //! A command has the form `blockctl NOUN VERB`. Most commands send one request to metad through
 //! [`client::control`] and format the response. A handler prints nothing to stdout itself. It returns an
-//! `Output`, which holds both text and JSON, or a `CliError`, which holds a code, a cause and a remedy.
+//! `Output`, which holds both text and JSON, or a `Failure`, which holds a code, a cause and a remedy.
 //!
 //! Start reading at `commands/mod.rs`, which defines the command line. Each noun has a module below
 //! `commands/` with its arguments beside their handlers. The doc comments on arguments are the `--help` text.
@@ -20,10 +20,9 @@
 //! | `apply` | `apply` and `config export`: the configuration file and its difference from the cluster |
 //! | `doctor` | the examination of the cluster, its rules and the support bundle |
 //! | `bench` | the benchmark of a scratch volume, and the promises that it checks |
-//! | `catalog` | the explanation of every error code and health code |
 //!
 //! `docs/reference/cli.md` and `docs/reference/errors.md` are generated from this crate. After changing help
-//! text or the catalog, run `UPDATE_DOCS=1 cargo test -p blockctl reference`.
+//! text or an error code, run `UPDATE_DOCS=1 cargo test -p blockctl reference`.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
@@ -35,7 +34,6 @@ macro_rules! examples {
 mod admin;
 mod apply;
 mod bench;
-mod catalog;
 mod change;
 mod commands;
 mod context;
@@ -52,7 +50,7 @@ mod watch;
 
 use clap::Parser;
 use commands::Cli;
-use error::CliError;
+use error::Failure;
 use output::Format;
 use std::io::Write;
 use std::process::ExitCode;
@@ -71,7 +69,7 @@ pub fn main() -> ExitCode {
             if format == Format::Table || !error.use_stderr() {
                 error.exit();
             }
-            return fail(&error.into(), format);
+            return fail(&error::from_clap(&error), format);
         }
     };
     match command.run(&context) {
@@ -84,8 +82,8 @@ pub fn main() -> ExitCode {
     }
 }
 
-fn fail(error: &CliError, format: Format) -> ExitCode {
-    eprintln!("{}", error.render(format));
+fn fail(error: &Failure, format: Format) -> ExitCode {
+    eprintln!("{}", error::render(error, format));
     ExitCode::from(error.exit)
 }
 

@@ -1,9 +1,9 @@
 //! Generates `docs/reference/cli.md` and `docs/reference/errors.md`, and tests that the checked-in pages are
 //! current. With `UPDATE_DOCS=1`, the tests rewrite the pages instead.
 
-use crate::catalog::{ERRORS, Entry, HEALTH};
 use crate::commands::Cli;
 use clap::{Arg, Command, CommandFactory};
+use proto::error::{ErrorCode, Explanation};
 use std::path::Path;
 
 const NOTICE: &str = "<!-- Generated from crates/blockctl. Do not edit: \
@@ -117,7 +117,7 @@ fn the_command_reference_is_current() {
 
 #[test]
 fn the_error_reference_is_current() {
-    let sections = |entries: &[Entry]| -> String {
+    let sections = |entries: &[Explanation]| -> String {
         entries
             .iter()
             .map(|entry| format!("\n### {}\n\n**{}.** {}\n", entry.code, entry.title, entry.text()))
@@ -129,8 +129,8 @@ fn the_error_reference_is_current() {
          `blockctl cluster status` reports problems as [health codes](#health-codes). \
          `blockctl explain CODE` prints the entry for either kind of code.\n\n\
          ## Exit codes\n\n{EXIT_CODES}\n## Error codes\n{}\n## Health codes\n{}",
-        sections(ERRORS),
-        sections(HEALTH)
+        sections(ErrorCode::EXPLANATIONS),
+        sections(proto::health_codes::EXPLANATIONS)
     );
     assert_page_is_current("errors.md", &page);
 }

@@ -3,7 +3,7 @@
 //! Sizes, durations and dates use the grammar of [`proto::text`]. clap prefixes each error with the name of
 //! the argument and the rejected value.
 
-use crate::error::{CliError, exit};
+use crate::error::{ErrorCode, Failure};
 use api::v1;
 use proto::text::{parse_date, parse_duration};
 use std::collections::HashMap;
@@ -33,12 +33,12 @@ pub fn key_value(text: &str) -> Result<(String, String), String> {
 }
 
 /// Collects the pairs of [`key_value`] as properties, in whose keys `-` stands for `_`. Each key may occur once.
-pub fn unique_keys(pairs: &[(String, String)]) -> Result<HashMap<String, String>, CliError> {
+pub fn unique_keys(pairs: &[(String, String)]) -> Result<HashMap<String, String>, Failure> {
     let mut properties = HashMap::new();
     for (key, value) in pairs {
         if properties.insert(key.replace('-', "_"), value.clone()).is_some() {
             let message = format!("{key}={value} repeats an earlier key");
-            return Err(CliError::new(1920, exit::USAGE, message).fix("give each key once"));
+            return Err(Failure::new(ErrorCode::USAGE, message).fix("give each key once"));
         }
     }
     Ok(properties)

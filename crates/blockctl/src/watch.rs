@@ -4,7 +4,7 @@
 //! so nothing has to be restored when the process is stopped or killed.
 
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{Failure, Result, exit};
 use crate::output::{Format, Output, now_ms, time_of_day};
 use client::control::Control;
 use crossterm::cursor::MoveTo;
@@ -20,7 +20,7 @@ pub const INTERVAL: Duration = Duration::from_secs(1);
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Returns whether `error` ends by itself when the metads have a leader again.
-pub fn is_transient(error: &CliError) -> bool {
+pub fn is_transient(error: &Failure) -> bool {
     matches!(error.exit, exit::UNREACHABLE | exit::UNKNOWN_OUTCOME)
 }
 
@@ -90,7 +90,7 @@ impl Stream {
             Err(error) if is_transient(&error) => {
                 if self.reported.replace(error.message.clone()).as_ref() != Some(&error.message) {
                     // Unlike `eprintln!`, this does not panic if the pipe is closed.
-                    let _ = writeln!(std::io::stderr(), "{}", error.render(self.format));
+                    let _ = writeln!(std::io::stderr(), "{}", crate::error::render(&error, self.format));
                 }
                 Ok(None)
             }

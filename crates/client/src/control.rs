@@ -18,6 +18,7 @@ use api::v1::ErrorDetail;
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::local_service_client::LocalServiceClient;
 use pki::Tls;
+use proto::ErrorCode;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -36,8 +37,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a request goes without a leader before the client checks for a quorum, and again after that.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
-/// The error code with which metad reports that the leader changed while it processed the request.
-const OUTCOME_UNKNOWN: u32 = 1009;
 
 /// The ways in which a control-plane request can fail.
 #[derive(Debug, thiserror::Error)]
@@ -433,23 +432,23 @@ async fn attempt<T>(
 fn classify(status: &Status) -> Failure {
     let message = status.message().to_owned();
     match api::error::detail(status) {
-        Some(detail) if detail.code == api::error::NOT_LEADER => {
+        Some(detail) if detail.error_code() == ErrorCode::NOT_LEADER => {
             Failure::NotLeader(detail.leader.filter(|leader| !leader.is_empty()))
         }
-        Some(detail) if detail.code == OUTCOME_UNKNOWN => Failure::OutcomeUnknown(detail.message),
+        Some(detail) if detail.error_code() == ErrorCode::LEADER_CHANGED => {
+            Failure::OutcomeUnknown(detail.message)
+        }
         Some(detail) => Failure::Refused(Box::new(detail)),
         // A status without details comes from the transport or from an incompatible server.
         None => match status.code() {
             Code::Unavailable => Failure::Unreachable(root_cause(status)),
             Code::InvalidArgument | Code::Unimplemented | Code::FailedPrecondition | Code::NotFound => {
-                Failure::Refused(Box::new(ErrorDetail {
-                    code: 1910,
-                    message,
-                    cause: format!("metad returned the gRPC status {:?}", status.code()),
-                    fix: "use a client of the same version as metad".into(),
-                    leader: None,
-                    exit_code: proto::exit::FAILURE.into(),
-                }))
+                Failure::Refused(Box::new(
+                    proto::error::Failure::new(ErrorCode::UNSUPPORTED_REQUEST, message)
+                        .cause(format!("metad returned the gRPC status {:?}", status.code()))
+                        .fix("use a client of the same version as metad")
+                        .into(),
+                ))
             }
             _ => Failure::OutcomeUnknown(message),
         },
@@ -493,8 +492,10 @@ mod tests {
             let detail = ErrorDetail { code, message: "m".into(), ..ErrorDetail::default() };
             classify(&api::error::status(Code::Unknown, &detail))
         };
-        assert_eq!(with_code(OUTCOME_UNKNOWN), Failure::OutcomeUnknown("m".into()));
-        assert!(matches!(with_code(1203), Failure::Refused(detail) if detail.code == 1203));
+        assert_eq!(with_code(ErrorCode::LEADER_CHANGED.number()), Failure::OutcomeUnknown("m".into()));
+        assert!(
+            matches!(with_code(1203), Failure::Refused(detail) if detail.error_code() == ErrorCode::VOLUME_ATTACHED)
+        );
     }
 
     #[test]

@@ -26,6 +26,7 @@
 mod cluster;
 pub mod control;
 pub mod discovery;
+mod failure;
 pub mod memory_server;
 pub mod nbd_client;
 mod nbd_tls;

@@ -9,10 +9,9 @@ use crate::v1;
 use backup::{
     BackupWork, Policy, PolicyStatus, Record, Records, Stored, Task, TaskCounter, TaskId, TaskState, Work,
 };
+use proto::error::{ErrorCode, Failure};
 use std::time::{Duration, SystemTime};
 
-/// The error code with which metad refuses a commit whose expected versions do not match.
-const CONFLICT: u32 = 2810;
 /// The longest text of an event or a hold, in bytes.
 const TEXT_MAX: usize = 1000;
 /// The most tasks in one commit, which keeps it below metad's limit.
@@ -23,7 +22,7 @@ type Result<T> = std::result::Result<T, ControlError>;
 /// Returns whether a commit was refused because a record did not have the expected version.
 #[must_use]
 pub fn is_conflict(error: &ControlError) -> bool {
-    matches!(error, ControlError::Refused(detail) if detail.code == CONFLICT)
+    matches!(error, ControlError::Refused(detail) if detail.error_code() == ErrorCode::RECORD_CHANGED)
 }
 
 /// Converts the records of a response.
@@ -207,9 +206,8 @@ pub(crate) fn now_ms() -> u64 {
 }
 
 /// Returns an error that looks like a refusal by metad, which cannot check what records mean.
-pub(crate) fn refusal(code: u32, exit_code: u8, message: String, fix: &str) -> ControlError {
-    let (fix, exit_code) = (fix.into(), exit_code.into());
-    ControlError::Refused(Box::new(v1::ErrorDetail { code, message, fix, exit_code, ..Default::default() }))
+pub(crate) fn refusal(code: ErrorCode, message: String, fix: &str) -> ControlError {
+    ControlError::Refused(Box::new(Failure::new(code, message).fix(fix).into()))
 }
 
 /// Returns the repository with this name among `records`, or the refusal for a missing one.
@@ -217,7 +215,7 @@ pub(crate) fn repository(records: &Records, name: &str) -> Result<Stored<backup:
     let missing = || format!("repository {name} does not exist");
     records
         .get(name)
-        .ok_or_else(|| refusal(2820, proto::exit::NOT_FOUND, missing(), "blockctl repository list"))
+        .ok_or_else(|| refusal(ErrorCode::UNKNOWN_REPOSITORY, missing(), "blockctl repository list"))
 }
 
 /// Checks that `work` can be submitted. `records` must include those below [`backup::WATCHED`].
@@ -230,7 +228,7 @@ pub fn check_runnable(records: &Records, work: &Work) -> Result<()> {
     if records.all::<backup::DaemonStatus>().iter().all(|daemon| daemon.value.stopped) {
         let (message, fix) =
             ("no node runs the backup daemon".into(), "on each node: systemctl start blockd-backup");
-        return Err(refusal(2835, proto::exit::PRECONDITION, message, fix));
+        return Err(refusal(ErrorCode::NO_BACKUP_DAEMON, message, fix));
     }
     Ok(())
 }

@@ -14,6 +14,7 @@
 //! - [`shard`] assigns branches to the threads of a node.
 //! - [`keys`] defines the keys of encrypted volumes.
 //! - [`compat`] lets the formats of both planes grow from release to release.
+//! - [`error`] and [`health_codes`] list the problems that users can be told about.
 //! - [`bugs`] declares the seeded bugs, with which the tests prove that they detect a broken rule.
 //! - [`payload`], [`time`], [`collections`], [`text`] and [`exit`] are utilities.
 //!
@@ -25,7 +26,9 @@ pub mod bugs;
 pub mod collections;
 pub mod compat;
 pub mod control;
+pub mod error;
 pub mod exit;
+pub mod health_codes;
 pub mod ids;
 pub mod keys;
 pub mod limits;
@@ -45,6 +48,7 @@ pub use wire::{deframer, frame, handshake, message, refusal};
 
 pub use collections::{Map, Set};
 pub use configuration::{Configuration, Member, MemberState, ReplicaLocation};
+pub use error::ErrorCode;
 pub use generations::Generations;
 pub use ids::*;
 pub use payload::{Page, PageBuf, Payload};

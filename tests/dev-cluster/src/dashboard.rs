@@ -6,6 +6,7 @@ use crate::process::{Process, ProcessState};
 use crate::{Result, io_error, read_optional};
 use api::v1;
 use client::control::{Control, ControlError, Rpc, request_id};
+use proto::ErrorCode;
 use std::io::Write;
 use std::time::{Duration, Instant};
 
@@ -101,7 +102,7 @@ async fn create_token(control: &Control) -> std::result::Result<String, ControlE
     };
     match create().await {
         // Tokens need a feature level that a new or just upgraded cluster may be about to reach.
-        Err(ControlError::Refused(refusal)) if refusal.code == 1169 => {
+        Err(ControlError::Refused(refusal)) if refusal.error_code() == ErrorCode::FEATURE_LEVEL_TOO_LOW => {
             wait_for_level(control).await?;
             create().await?
         }

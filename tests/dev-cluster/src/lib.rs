@@ -7,6 +7,7 @@
 #![warn(missing_docs)]
 
 mod dashboard;
+mod failure;
 mod layout;
 mod lifecycle;
 mod process;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use client::nbd_client::{self, Client, Settings};
 use client::uri::Uri;
 use nbd::client::{Command, Extent, Outcome};
-use proto::exit;
+use proto::ErrorCode;
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
@@ -53,7 +53,7 @@ impl Connection {
         // The ticket must not appear in messages.
         let name = export.split(':').next().unwrap_or_default();
         let failed = |cause: String| {
-            Error::new(2829, exit::FAILURE, format!("cannot open {name} on node {}", daemon.node))
+            Error::new(ErrorCode::TRANSFER_FAILED, format!("cannot open {name} on node {}", daemon.node))
                 .cause(cause.replace(export, name))
                 .fix("blockctl cluster status")
                 .temporary()

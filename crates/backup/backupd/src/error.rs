@@ -1,7 +1,7 @@
 //! The error of a task, which says whether another attempt may succeed.
 
-use backup::Failure;
 use client::control::ControlError;
+use proto::error::{ErrorCode, Failure};
 use proto::exit;
 use std::fmt;
 
@@ -28,23 +28,27 @@ pub struct Error {
 }
 
 impl Error {
-    /// Returns a permanent error. `code` must be in `blockctl`'s catalog.
-    pub fn new(code: u32, exit: u8, message: impl Into<String>) -> Error {
-        Failure { code, exit, message: message.into(), ..Failure::default() }.into()
+    /// Returns a permanent error.
+    pub fn new(code: ErrorCode, message: impl Into<String>) -> Error {
+        Failure::new(code, message).into()
+    }
+
+    /// Replaces the code's usual exit code.
+    #[must_use]
+    pub fn with_exit(mut self, exit: u8) -> Error {
+        self.failure.exit = exit;
+        self
     }
 
     /// Returns the error for a failed system call on `object`.
     pub fn io(object: impl fmt::Display, error: &std::io::Error) -> Error {
-        Error::new(1930, exit::for_io(error), format!("{object}: {error}"))
+        Error::new(ErrorCode::OS_ERROR, format!("{object}: {error}")).with_exit(exit::for_io(error))
     }
 
     /// Appends `cause` to the error's causes.
     #[must_use]
     pub fn cause(mut self, cause: impl AsRef<str>) -> Error {
-        if !self.failure.cause.is_empty() && !cause.as_ref().is_empty() {
-            self.failure.cause.push_str("; ");
-        }
-        self.failure.cause.push_str(cause.as_ref());
+        *self.failure = self.failure.cause(cause);
         self
     }
 
@@ -98,18 +102,20 @@ impl Error {
     pub(crate) fn lost() -> Error {
         Error {
             kind: Kind::Lost,
-            ..Error::new(2832, exit::FAILURE, "another daemon has taken the task over")
+            ..Error::new(ErrorCode::TASK_INTERRUPTED, "another daemon has taken the task over")
         }
     }
 
     pub(crate) fn stopping() -> Error {
-        Error { kind: Kind::Stopping, ..Error::new(2832, exit::FAILURE, "the daemon is shutting down") }
+        Error {
+            kind: Kind::Stopping,
+            ..Error::new(ErrorCode::TASK_INTERRUPTED, "the daemon is shutting down")
+        }
     }
 
     pub(crate) fn abandoned(attempts: u32) -> Error {
         Error::new(
-            2832,
-            exit::FAILURE,
+            ErrorCode::TASK_INTERRUPTED,
             format!("the task was given up after {attempts} interrupted attempts"),
         )
         .fix("check `journalctl -u blockd-backup` on the nodes for crashes")
@@ -118,7 +124,7 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.failure.fmt(f)
+        f.write_str(&self.failure.summary())
     }
 }
 
@@ -134,7 +140,7 @@ impl From<repository::Error> for Error {
     fn from(error: repository::Error) -> Error {
         // The directory may be mounted on the other nodes.
         let is_temporary = error.is_transient() || matches!(error, repository::Error::NoRepository { .. });
-        let converted = Error::from(repository::cluster::failure(&error));
+        let converted = Error::from(Failure::from(error));
         if is_temporary { converted.temporary() } else { converted }
     }
 }
@@ -143,17 +149,10 @@ impl From<ControlError> for Error {
     fn from(error: ControlError) -> Error {
         let kind = if client::records::is_conflict(&error) { Kind::Conflict } else { Kind::Permanent };
         match error {
-            ControlError::Refused(detail) => {
-                let exit =
-                    u8::try_from(detail.exit_code).ok().filter(|exit| *exit != 0).unwrap_or(exit::FAILURE);
-                Error {
-                    kind,
-                    ..Error::new(detail.code, exit, detail.message).cause(detail.cause).fix(detail.fix)
-                }
+            ControlError::Refused(detail) => Error { kind, failure: Box::new(Failure::from(*detail)) },
+            other => {
+                Error::new(ErrorCode::NO_LEADER, other.to_string()).fix("blockctl cluster status").temporary()
             }
-            other => Error::new(1900, exit::UNREACHABLE, other.to_string())
-                .fix("blockctl cluster status")
-                .temporary(),
         }
     }
 }

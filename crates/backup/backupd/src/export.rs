@@ -10,7 +10,7 @@ use futures_util::stream::FuturesUnordered;
 use nbd::{Errno, Export, Op, Query, ReadPiece, RefusalKind, Refused, RequestId, Server};
 use proto::limits::BLOCK;
 use proto::message::{BlockState, Run};
-use proto::{Generation, Payload, Version, exit};
+use proto::{ErrorCode, Generation, Payload, Version};
 use repository::{Extent, Kind};
 use std::fs::{DirBuilder, Permissions};
 use std::io::{self, Read, Write};
@@ -63,7 +63,7 @@ pub fn serve(daemon: Arc<Daemon>, listener: UnixListener) -> io::Result<()> {
 }
 
 async fn open(daemon: &Daemon, export: &str) -> Result<CachedReader> {
-    let invalid = |message: &str| Error::new(2824, exit::NOT_FOUND, message);
+    let invalid = |message: &str| Error::new(ErrorCode::BACKUP_NOT_FOUND, message);
     let (repository, name) =
         export.split_once('/').ok_or_else(|| invalid("the name must be REPOSITORY/BACKUP"))?;
     let repo = repositories::open(daemon, repository).await?;

@@ -8,7 +8,7 @@
 
 use crate::{Error, Options, Result};
 use backup::Hooks;
-use proto::exit;
+use proto::ErrorCode;
 use proto::text::format_duration;
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use serde::{Deserialize, Serialize};
@@ -39,7 +39,7 @@ pub struct Invocation {
 pub fn locate(options: &Options, name: &str) -> Result<PathBuf> {
     let (dir, path) = (&options.hooks_dir, options.hooks_dir.join(name));
     let refuse = |cause: String| {
-        Error::new(2830, exit::PRECONDITION, format!("cannot run the hook {name}"))
+        Error::new(ErrorCode::UNUSABLE_HOOK, format!("cannot run the hook {name}"))
             .cause(cause)
             .fix(format!("on every node: install -o root -m 755 FILE {}", path.display()))
     };
@@ -128,7 +128,7 @@ impl Process {
 }
 
 fn failed(name: &str, cause: String) -> Error {
-    Error::new(2831, exit::FAILURE, format!("the hook {name} failed"))
+    Error::new(ErrorCode::HOOK_FAILED, format!("the hook {name} failed"))
         .cause(cause)
         .fix("run the hook by hand on the node that `blockctl job show` names")
 }
@@ -278,7 +278,7 @@ mod tests {
         assert!(frozen("fail").await.unwrap_err().to_string().ends_with("no database"));
         assert_eq!(take_log().unwrap(), "thaw a b\n");
         for name in ["shared", "missing", "../log.sh"] {
-            assert_eq!(frozen(name).await.unwrap_err().failure().code, 2830);
+            assert_eq!(frozen(name).await.unwrap_err().failure().code, ErrorCode::UNUSABLE_HOOK);
             assert_eq!(take_log(), None);
         }
 

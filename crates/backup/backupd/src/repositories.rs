@@ -7,7 +7,7 @@ use backup::{
 };
 use client::control::Rpc;
 use client::records::{self, Commit};
-use proto::exit;
+use proto::ErrorCode;
 use repository::{Key, Location, Repository};
 
 /// The most backups in one catalog record, which keeps it below metad's limit.
@@ -40,7 +40,7 @@ pub(crate) async fn access(daemon: &Daemon, name: &str) -> Result<(RepositoryCon
     let config = records::get::<RepositoryConfig>(&daemon.control, name).await?;
     let secret = records::get::<RepositorySecret>(&daemon.control, name).await?;
     let Some((config, secret)) = config.zip(secret) else {
-        let error = Error::new(2820, exit::NOT_FOUND, format!("repository {name} does not exist"));
+        let error = Error::new(ErrorCode::UNKNOWN_REPOSITORY, format!("repository {name} does not exist"));
         return Err(error.fix("blockctl repository list"));
     };
     let (location, key) = repository::cluster::access(&config.value, &secret.value)?;

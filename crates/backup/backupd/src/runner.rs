@@ -8,6 +8,7 @@ use api::v1;
 use backup::{DaemonStatus, Records, Stored, Task, TaskId, TaskState, Work};
 use client::control::Rpc;
 use client::records::Commit;
+use proto::ErrorCode;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -23,8 +24,6 @@ const TAKEOVER_AFTER: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The most attempts of any task, even if each makes progress.
 const CLAIMS_MAX: u32 = 100;
-/// The code with which metad refuses to change a volume whose drives have not reported since a restore of the metadata.
-const FROZEN: u32 = 1701;
 const FROZEN_PAUSE: Duration = Duration::from_secs(10);
 
 /// Returns whether no user is waiting for the work.
@@ -292,7 +291,7 @@ async fn give_up(job: &Job, work: &Work, error: Option<Error>) -> Result<()> {
     };
     let commit = match cleaned {
         Ok(commit) => commit,
-        Err(error) if error.failure().code == FROZEN => return postpone(job, &error).await,
+        Err(error) if error.failure().code == ErrorCode::VOLUME_FROZEN => return postpone(job, &error).await,
         Err(error) if error.is_lost() || (error.is_temporary() && job.task().claims <= CLAIMS_MAX) => {
             // Without a pause, this daemon would claim the task again at once.
             sleep(RENEW_INTERVAL).await;

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use client::control::Rpc;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use nbd::wire::{allocation, changed};
+use proto::ErrorCode;
 use proto::checksum::xxh3;
 use proto::exit;
 use repository::cluster::{CLUSTER_NAME, ENCRYPTED, VOLUME_SPEC};
@@ -202,7 +203,9 @@ impl SnapshotSource {
         }
         if !is_unchanged(daemon, snapshot).await? || data.size != snapshot.size {
             let message = format!("snapshot {export} was deleted during its backup");
-            return Err(Error::new(2829, exit::CONFLICT, message).fix("run the backup again"));
+            return Err(Error::new(ErrorCode::TRANSFER_FAILED, message)
+                .with_exit(exit::CONFLICT)
+                .fix("run the backup again"));
         }
         Ok((SnapshotSource { data, changes }, base_id))
     }
@@ -302,7 +305,7 @@ pub async fn apply(
     let connection = Connection::open(daemon, &volume.export(), allocation::NAME).await?;
     if connection.size < manifest.size {
         let message = format!("volume {} is smaller than backup {}", volume.name, manifest.id);
-        return Err(Error::new(2826, exit::STATE, message).temporary());
+        return Err(Error::new(ErrorCode::UNUSABLE_RESTORE_TARGET, message).temporary());
     }
     let sink = VolumeSink { connection, checksum: AtomicU64::new(0) };
     let base = if let Contents::Backup(id) = contents { Some(id.to_owned()) } else { None };
@@ -368,13 +371,12 @@ pub(crate) async fn read_back(
     let sums = stream::iter(offsets).map(&read).buffered(8);
     let checksum = sums.try_fold(0_u64, |sum, next| async move { Ok(sum.wrapping_add(next)) }).await;
     let unreadable = |error: io::Error| {
-        Error::new(2829, exit::FAILURE, format!("cannot read volume {}", volume.name))
+        Error::new(ErrorCode::TRANSFER_FAILED, format!("cannot read volume {}", volume.name))
             .cause(error.to_string())
     };
     if checksum.map_err(|error| unreadable(error).temporary())? != applied.checksum {
         return Err(Error::new(
-            2837,
-            exit::FAILURE,
+            ErrorCode::DRILL_MISMATCH,
             format!("the restored volume differs from backup {}", manifest.id),
         )
         .cause("the cluster did not return the data that was written to it")

@@ -5,6 +5,7 @@ use api::{dry_run, v1};
 use backup::labels;
 use client::control::{ControlError, Rpc, request_id};
 use client::records::Commit;
+use proto::ErrorCode;
 use proto::exit;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
@@ -84,7 +85,8 @@ pub async fn create_snapshots(
     let created = daemon.control.with_timeout(SLOW_TIMEOUT).call(request, Rpc::create_snapshots).await;
     // A volume that is busy or degraded now may accept a snapshot soon.
     let is_transient = |error: &Error| {
-        [exit::FAILURE, exit::STATE].contains(&error.failure().exit) && error.failure().code != 2812
+        [exit::FAILURE, exit::STATE].contains(&error.failure().exit)
+            && error.failure().code != ErrorCode::VOLUME_HELD
     };
     let classify = |error: Error| if is_transient(&error) { error.temporary() } else { error };
     Ok(created.map_err(|error| classify(error.into()))?.snapshots)
@@ -215,16 +217,22 @@ pub async fn create_held(job: &Job, new: &NewVolume<'_>) -> Result<HeldVolume> {
         (None, None) => create(job, new).await?,
         (None, Some(_)) => {
             let message = format!("volume {name} was deleted while it was being written");
-            return Err(Error::new(2826, exit::CONFLICT, message).fix("run the command again"));
+            return Err(Error::new(ErrorCode::UNUSABLE_RESTORE_TARGET, message)
+                .with_exit(exit::CONFLICT)
+                .fix("run the command again"));
         }
     };
     job.note(CREATED, id);
     let held = hold(job, Commit::new(), (id, name), new.kind, new.reason).await?;
     if find(daemon, name).await?.is_some_and(|volume| was_used(&volume)) {
         job.commit(Commit::new().release(id)).await?;
-        return Err(Error::new(2826, exit::CONFLICT, format!("a guest has attached the new volume {name}"))
-            .cause("it did so before the volume was put on hold, so the volume was left as it is")
-            .fix("stop that guest, and delete the volume or choose another name"));
+        return Err(Error::new(
+            ErrorCode::UNUSABLE_RESTORE_TARGET,
+            format!("a guest has attached the new volume {name}"),
+        )
+        .with_exit(exit::CONFLICT)
+        .cause("it did so before the volume was put on hold, so the volume was left as it is")
+        .fix("stop that guest, and delete the volume or choose another name"));
     }
     let labels = new.spec.labels.clone().into_iter().filter(|(key, _)| key != labels::CREATED_BY).collect();
     let config =
@@ -261,7 +269,8 @@ pub async fn wait_until_ready(daemon: &Daemon, name: &str) -> Result<()> {
     let start = Instant::now();
     while !daemon.control.call(request.clone(), Rpc::wait_volume).await?.reached {
         if start.elapsed() > SLOW_TIMEOUT {
-            let error = Error::new(2826, exit::STATE, format!("volume {name} did not become ready"));
+            let error =
+                Error::new(ErrorCode::UNUSABLE_RESTORE_TARGET, format!("volume {name} did not become ready"));
             return Err(error.fix("blockctl cluster status").temporary());
         }
     }

@@ -4,7 +4,8 @@
 //! names for a backup, and report the same errors.
 
 use crate::{Control, Depth, Error, Key, Location, Manifest, Repository, Result};
-use backup::{CatalogEntry, Failure, METADATA_PREFIX, RepositoryConfig, RepositorySecret};
+use backup::{CatalogEntry, METADATA_PREFIX, RepositoryConfig, RepositorySecret};
+use proto::error::{ErrorCode, Failure};
 use proto::exit;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -38,36 +39,44 @@ pub fn access(config: &RepositoryConfig, secret: &RepositorySecret) -> Result<(L
 }
 
 /// Gives an error its code, and separates its advice from its message.
-#[must_use]
-pub fn failure(error: &Error) -> Failure {
-    let (code, exit) = match error {
-        Error::Invalid(_) => (2821, exit::USAGE),
-        Error::NoRepository { .. } => (2821, exit::NOT_FOUND),
-        Error::AlreadyExists { .. } | Error::NotEmpty { .. } => (2821, exit::CONFLICT),
-        Error::UnsupportedFormat { .. } => (2821, exit::PRECONDITION),
-        Error::WrongKey { .. } => (2822, exit::PERMISSION),
-        Error::Storage { .. } => (2823, exit::FAILURE),
-        Error::Denied { .. } => (2823, exit::PERMISSION),
-        Error::NoSuchBackup { .. } | Error::BeingDeleted { .. } => (2824, exit::NOT_FOUND),
-        Error::Damaged(_)
-        | Error::DamagedBackup { .. }
-        | Error::PruneBlocked { .. }
-        | Error::DamagedBatch(_) => (2825, exit::FAILURE),
-        Error::Pinned { .. } => (2827, exit::STATE),
-        Error::NotOwner { .. } => (2828, exit::CONFLICT),
-        Error::Source { .. } | Error::Sink { .. } => (2829, exit::FAILURE),
-        Error::Fenced { .. } | Error::Cancelled => (2832, exit::FAILURE),
-    };
-    let text = error.to_string();
-    let (message, advice) = text.rsplit_once(". ").unwrap_or((&text, ""));
-    let mut letters = advice.chars();
-    let fix = match error {
-        Error::NotOwner { volume, .. } => {
-            format!("if this cluster has replaced that one, run: blockctl backup create {volume} --take-over")
-        }
-        _ => letters.next().map(|first| first.to_ascii_lowercase()).into_iter().chain(letters).collect(),
-    };
-    Failure { code, exit, message: message.into(), cause: String::new(), fix }
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        let text = error.to_string();
+        let (message, advice) = text.rsplit_once(". ").unwrap_or((&text, ""));
+        let new = |code| Failure::new(code, message);
+        let failure = match error {
+            Error::Invalid(_) => new(ErrorCode::UNUSABLE_REPOSITORY).with_exit(exit::USAGE),
+            Error::NoRepository { .. } => new(ErrorCode::UNUSABLE_REPOSITORY),
+            Error::AlreadyExists { .. } | Error::NotEmpty { .. } => {
+                new(ErrorCode::UNUSABLE_REPOSITORY).with_exit(exit::CONFLICT)
+            }
+            Error::UnsupportedFormat { .. } => {
+                new(ErrorCode::UNUSABLE_REPOSITORY).with_exit(exit::PRECONDITION)
+            }
+            Error::WrongKey { .. } => new(ErrorCode::WRONG_REPOSITORY_KEY),
+            Error::Storage { .. } => new(ErrorCode::REPOSITORY_UNAVAILABLE),
+            Error::Denied { .. } => new(ErrorCode::REPOSITORY_UNAVAILABLE).with_exit(exit::PERMISSION),
+            Error::NoSuchBackup { .. } | Error::BeingDeleted { .. } => new(ErrorCode::BACKUP_NOT_FOUND),
+            Error::Damaged(_)
+            | Error::DamagedBackup { .. }
+            | Error::PruneBlocked { .. }
+            | Error::DamagedBatch(_) => new(ErrorCode::BACKUP_DAMAGED),
+            Error::Pinned { .. } => new(ErrorCode::BACKUP_IN_USE),
+            Error::NotOwner { .. } => new(ErrorCode::NOT_BACKUP_OWNER),
+            Error::Source { .. } | Error::Sink { .. } => new(ErrorCode::TRANSFER_FAILED),
+            Error::Fenced { .. } | Error::Cancelled => new(ErrorCode::TASK_INTERRUPTED),
+        };
+        let mut letters = advice.chars();
+        let fix = match error {
+            Error::NotOwner { volume, .. } => {
+                format!(
+                    "if this cluster has replaced that one, run: blockctl backup create {volume} --take-over"
+                )
+            }
+            _ => letters.next().map(|first| first.to_ascii_lowercase()).into_iter().chain(letters).collect(),
+        };
+        failure.fix(fix)
+    }
 }
 
 /// Describes a backup.

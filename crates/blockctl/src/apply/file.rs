@@ -1,7 +1,7 @@
 //! The configuration file. `apply` reads these types and `config export` writes them.
 
 use super::sections::{Cache, Lifecycle, Storage};
-use crate::error::{CliError, exit};
+use crate::error::{ErrorCode, Failure};
 use proto::text::{parse_duration, parse_size};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_saphyr::{SnippetMode, Spanned, UserMessageFormatter};
@@ -95,23 +95,23 @@ impl Serialize for Text {
 #[derive(Debug)]
 pub struct Problem {
     pub line: u64,
-    pub error: Box<CliError>,
+    pub error: Box<Failure>,
 }
 
 impl Problem {
-    pub fn new(line: u64, error: CliError) -> Problem {
+    pub fn new(line: u64, error: Failure) -> Problem {
         Problem { line, error: Box::new(error) }
     }
 
     /// Returns the error with a message that begins with `FILE:LINE: `.
-    pub fn in_file(self, file: &str) -> CliError {
-        CliError { message: format!("{file}:{}: {}", self.line, self.error.message), ..*self.error }
+    pub fn in_file(self, file: &str) -> Failure {
+        Failure { message: format!("{file}:{}: {}", self.line, self.error.message), ..*self.error }
     }
 }
 
 fn invalid(line: u64, message: impl Into<String>) -> Problem {
     let fix = "correct the file; docs/guides/apply.md describes its format";
-    Problem::new(line, CliError::new(2720, exit::USAGE, message).fix(fix))
+    Problem::new(line, Failure::new(ErrorCode::INVALID_APPLY_FILE, message).fix(fix))
 }
 
 /// Keys and values in the syntax of the command line. metad validates them.

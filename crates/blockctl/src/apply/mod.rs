@@ -15,7 +15,7 @@ use crate::change::Change;
 use crate::commands::block_on;
 use crate::commands::volume::wait_until_ready;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::output::{Output, count, now_ms, text_if};
 use api::v1;
 use client::control::{Rpc, request_id};
@@ -82,7 +82,7 @@ impl Apply {
             true => ("stdin".to_owned(), std::io::read_to_string(std::io::stdin())),
             false => (self.file.display().to_string(), std::fs::read_to_string(&self.file)),
         };
-        let text = text.map_err(|error| CliError::io(&source, &error))?;
+        let text = text.map_err(|error| Failure::io(&source, &error))?;
         let file = File::parse(&text).map_err(|problem| problem.in_file(&source))?;
         block_on(self.apply(context, &source, &file))
     }
@@ -95,7 +95,7 @@ impl Apply {
         let needing = |consent| steps.iter().filter(move |step| step.consent == consent);
         let quote = |consent| Vec::from_iter(needing(consent).map(|step| format!("\n  {step}"))).concat();
         if let Some(step) = needing(Consent::Move).next().filter(|_| !self.allow_moves) {
-            let error = CliError::new(2722, exit::PRECONDITION, format!("{} needs a move", step.object()))
+            let error = Failure::new(ErrorCode::APPLY_MOVES_DATA, format!("{} needs a move", step.object()))
                 .cause(format!("these changes copy data between drives:{}", quote(Consent::Move)))
                 .fix("run the command again with --move");
             return Err(located(step.locate(error)));
@@ -132,9 +132,11 @@ impl Apply {
 ///
 /// metad applies the commands of a dry run on top of each other, which is where it checks sizes against quotas. But it
 /// looks names up and places replicas in the real state.
-fn may_pass_later(error: &CliError, index: usize) -> bool {
+fn may_pass_later(error: &Failure, index: usize) -> bool {
     match error.code {
-        2704 | 2705 | 2804 => index >= DRY_RUN_MEMORY,
+        ErrorCode::VOLUME_TOO_LARGE | ErrorCode::PROJECT_QUOTA | ErrorCode::ENCRYPTION_REQUIRED => {
+            index >= DRY_RUN_MEMORY
+        }
         _ => matches!(
             error.exit,
             exit::NOT_FOUND | exit::CONFLICT | exit::STATE | exit::FULL | exit::PRECONDITION

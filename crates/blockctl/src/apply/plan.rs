@@ -2,7 +2,7 @@
 
 use super::file::{File, Keep, Policy, Pool, Problem, Properties, Text, is_same_value};
 use super::state::{State, Values, location_of, pool_of};
-use crate::error::{CliError, exit};
+use crate::error::{ErrorCode, Failure};
 use crate::output::{count, drive_id, list};
 use crate::values;
 use api::v1;
@@ -63,9 +63,14 @@ impl Step {
     }
 
     /// Attributes metad's refusal to the property that it names, or else to the entry.
-    pub fn locate(&self, error: CliError) -> Problem {
+    pub fn locate(&self, error: Failure) -> Problem {
         let named = error.message.trim_end_matches('"').rsplit([' ', '"']).next().unwrap_or_default();
-        match self.keys.iter().find(|key| matches!(error.code, 2700..=2702) && ***key == *named) {
+        match self.keys.iter().find(|key| {
+            matches!(
+                error.code,
+                ErrorCode::UNKNOWN_PROPERTY | ErrorCode::INVALID_PROPERTY | ErrorCode::FIXED_PROPERTY
+            ) && ***key == *named
+        }) {
             // metad's remedy is written for the command line.
             Some(key) => Problem::new(key.line, error.fix("correct or remove the property")),
             None => Problem::new(self.name.line, error),
@@ -91,7 +96,7 @@ pub fn transition(key: &str, old: Option<&str>, new: Option<&str>) -> String {
 
 /// Returns the error for a difference that no request can remove.
 pub fn unchangeable(line: u64, message: String, fix: String) -> Problem {
-    Problem::new(line, CliError::new(2721, exit::STATE, message).fix(fix))
+    Problem::new(line, Failure::new(ErrorCode::NOT_APPLICABLE, message).fix(fix))
 }
 
 /// Returns the steps in the order in which they must run.
@@ -144,7 +149,7 @@ impl Planner<'_> {
         if exists {
             return Ok(self.has_changed(kind, name));
         }
-        let error = CliError::new(1007, exit::NOT_FOUND, format!("No such {kind}: {name}"))
+        let error = Failure::new(ErrorCode::NOT_FOUND, format!("No such {kind}: {name}"))
             .cause("it is neither in the file nor in the cluster");
         Err(Problem::new(line, error.fix(format!("correct the name, or add the {kind} to the file"))))
     }
@@ -270,7 +275,7 @@ fn find_drive<'a>(state: &'a State, reference: &Text) -> Result<&'a v1::Drive, P
     match Vec::from_iter(state.drives.iter().filter(matches))[..] {
         [drive] => Ok(drive),
         [] => {
-            let error = CliError::new(1007, exit::NOT_FOUND, format!("No such drive: {reference}"))
+            let error = Failure::new(ErrorCode::NOT_FOUND, format!("No such drive: {reference}"))
                 .cause("a drive is written as NODE:PATH or as its full ID, and must belong to the cluster")
                 .fix("blockctl drive list; to add the drive, run `blockctl drive add` on its node");
             Err(Problem::new(reference.line, error))

@@ -2,7 +2,7 @@
 
 use super::file::File;
 use crate::commands::volume::fetch;
-use crate::error::{CliError, Result, exit};
+use crate::error::{Failure, Result, exit};
 use api::v1;
 use client::control::{Control, Rpc};
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,7 +83,7 @@ impl State {
             ..State::default()
         };
         if file.is_none_or(|file| !file.pools.is_empty()) {
-            match control.call(v1::ListDrivesRequest {}, Rpc::list_drives).await.map_err(CliError::from) {
+            match control.call(v1::ListDrivesRequest {}, Rpc::list_drives).await.map_err(Failure::from) {
                 Err(error) if file.is_none() && error.exit == exit::PERMISSION => state.pools.clear(),
                 result => state.drives = result?.drives,
             }

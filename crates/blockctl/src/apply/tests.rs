@@ -4,7 +4,7 @@ use super::export::export;
 use super::file::File;
 use super::plan::{Consent, Request, Step, plan};
 use super::state::{State, VolumeState};
-use crate::error::{CliError, exit};
+use crate::error::{ErrorCode, Failure};
 use api::v1;
 
 fn pairs<T: FromIterator<(String, String)>>(words: &str) -> T {
@@ -63,7 +63,7 @@ fn cluster() -> State {
     }
 }
 
-fn steps(yaml: &str) -> Result<Vec<Step>, CliError> {
+fn steps(yaml: &str) -> Result<Vec<Step>, Failure> {
     File::parse(yaml).and_then(|file| plan(&file, &cluster())).map_err(|problem| problem.in_file("f"))
 }
 
@@ -163,28 +163,48 @@ fn moves_and_less_protection_need_consent() {
 fn errors_name_their_line() {
     let v = |rest: &str| format!("volumes:\n  v:\n    size: 1G\n    {rest}");
     for (yaml, code, line, phrase) in [
-        (" \n".into(), 2720, 1, "empty"),
-        ("classes: {}\nvolume: {}".into(), 2720, 2, "volume"),
-        ("\nschema: config/2".into(), 2720, 2, "config/2"),
-        ("classes:\n  a: {}\n  a: {}".into(), 2720, 3, "duplicate"),
-        ("classes: {}\n---\nvolumes: {}".into(), 2720, 3, "document"),
-        ("classes:\n  a:\n    grow-up-to: 1G".into(), 2720, 3, "grow_up_to"),
-        ("volumes:\n  v:\n    size: 1.5G".into(), 2720, 3, "invalid size"),
-        ("pools:\n  a: {drives: ['n1:/c']}\n  b: {drives: ['n1:/c']}".into(), 2720, 3, "line 2"),
-        (v("encryption: true"), 2720, 4, "encryption"),
-        (v("properties: {iops: inherit}"), 2720, 4, "remove the key"),
-        (v("properties: {copies: 0}"), 2720, 4, "positive"),
-        (v("properties: {min_in_sync: 1}"), 2720, 4, "requires copies"),
-        (v("properties: {snapshot_policy: nightly}"), 2720, 4, "policies"),
-        (v("class: gold"), 1007, 4, "class: gold"),
-        (v("policies: [weekly]"), 1007, 4, "policy: weekly"),
-        (v("properties: {pool: slow}"), 1007, 4, "pool: slow"),
-        ("volumes:\n  bio/v:\n    size: 1G".into(), 1007, 2, "project: bio"),
-        ("pools:\n  a:\n    drives:\n    - n2:/c".into(), 1007, 4, "n2:/c"),
-        ("volumes:\n  db:\n    size: 1M".into(), 2721, 3, "never shrinks"),
-        ("volumes:\n  db: {size: 1G, write_through: true}".into(), 2721, 2, "write_through=false"),
-        ("volumes:\n  db: {size: 1G, properties: {encryption: on}}".into(), 2721, 2, "encryption=off"),
-        ("policies:\n  nightly: {schedules: [daily], keep: {daily: 7}}".into(), 2721, 2, "cannot be changed"),
+        (" \n".into(), ErrorCode::INVALID_APPLY_FILE, 1, "empty"),
+        ("classes: {}\nvolume: {}".into(), ErrorCode::INVALID_APPLY_FILE, 2, "volume"),
+        ("\nschema: config/2".into(), ErrorCode::INVALID_APPLY_FILE, 2, "config/2"),
+        ("classes:\n  a: {}\n  a: {}".into(), ErrorCode::INVALID_APPLY_FILE, 3, "duplicate"),
+        ("classes: {}\n---\nvolumes: {}".into(), ErrorCode::INVALID_APPLY_FILE, 3, "document"),
+        ("classes:\n  a:\n    grow-up-to: 1G".into(), ErrorCode::INVALID_APPLY_FILE, 3, "grow_up_to"),
+        ("volumes:\n  v:\n    size: 1.5G".into(), ErrorCode::INVALID_APPLY_FILE, 3, "invalid size"),
+        (
+            "pools:\n  a: {drives: ['n1:/c']}\n  b: {drives: ['n1:/c']}".into(),
+            ErrorCode::INVALID_APPLY_FILE,
+            3,
+            "line 2",
+        ),
+        (v("encryption: true"), ErrorCode::INVALID_APPLY_FILE, 4, "encryption"),
+        (v("properties: {iops: inherit}"), ErrorCode::INVALID_APPLY_FILE, 4, "remove the key"),
+        (v("properties: {copies: 0}"), ErrorCode::INVALID_APPLY_FILE, 4, "positive"),
+        (v("properties: {min_in_sync: 1}"), ErrorCode::INVALID_APPLY_FILE, 4, "requires copies"),
+        (v("properties: {snapshot_policy: nightly}"), ErrorCode::INVALID_APPLY_FILE, 4, "policies"),
+        (v("class: gold"), ErrorCode::NOT_FOUND, 4, "class: gold"),
+        (v("policies: [weekly]"), ErrorCode::NOT_FOUND, 4, "policy: weekly"),
+        (v("properties: {pool: slow}"), ErrorCode::NOT_FOUND, 4, "pool: slow"),
+        ("volumes:\n  bio/v:\n    size: 1G".into(), ErrorCode::NOT_FOUND, 2, "project: bio"),
+        ("pools:\n  a:\n    drives:\n    - n2:/c".into(), ErrorCode::NOT_FOUND, 4, "n2:/c"),
+        ("volumes:\n  db:\n    size: 1M".into(), ErrorCode::NOT_APPLICABLE, 3, "never shrinks"),
+        (
+            "volumes:\n  db: {size: 1G, write_through: true}".into(),
+            ErrorCode::NOT_APPLICABLE,
+            2,
+            "write_through=false",
+        ),
+        (
+            "volumes:\n  db: {size: 1G, properties: {encryption: on}}".into(),
+            ErrorCode::NOT_APPLICABLE,
+            2,
+            "encryption=off",
+        ),
+        (
+            "policies:\n  nightly: {schedules: [daily], keep: {daily: 7}}".into(),
+            ErrorCode::NOT_APPLICABLE,
+            2,
+            "cannot be changed",
+        ),
     ] {
         let error = steps(&yaml).expect_err(&yaml);
         let is_located = error.message.starts_with(&format!("f:{line}: "));
@@ -195,10 +215,10 @@ fn errors_name_their_line() {
 #[test]
 fn a_refusal_of_a_property_gets_the_line_of_that_property() {
     let steps = steps("classes:\n  a:\n    colour: red\n    iops: 1").unwrap();
-    let line = |code, message: &str| steps[0].locate(CliError::new(code, exit::USAGE, message)).line;
-    assert_eq!(line(2700, "A class has no property \"colour\""), 3);
-    assert_eq!(line(2701, "Invalid value \"1\" for iops"), 4);
-    assert_eq!(line(2708, "Cannot set iops"), 2);
+    let line = |code, message: &str| steps[0].locate(Failure::new(code, message)).line;
+    assert_eq!(line(ErrorCode::UNKNOWN_PROPERTY, "A class has no property \"colour\""), 3);
+    assert_eq!(line(ErrorCode::INVALID_PROPERTY, "Invalid value \"1\" for iops"), 4);
+    assert_eq!(line(ErrorCode::TOO_MANY_DEFINITIONS, "Cannot set iops"), 2);
 }
 
 #[test]

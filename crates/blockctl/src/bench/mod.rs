@@ -6,10 +6,10 @@
 
 mod report;
 
-use crate::admin::LocalNode;
+use crate::admin::{self, LocalNode};
 use crate::commands::{runtime, volume};
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, exact_size};
 use crate::progress::Progress;
 use crate::transfer::{interrupt, receive};
@@ -99,7 +99,8 @@ impl Bench {
         interrupt::install()?;
         let runtime = runtime()?;
         let mut blockd = BlockdAdminClient::new(runtime.block_on(self.local.connect(context))?);
-        let node = runtime.block_on(blockd.status(v1::BlockdStatusRequest {}))?.into_inner();
+        let node =
+            runtime.block_on(blockd.status(v1::BlockdStatusRequest {})).map_err(admin::failure)?.into_inner();
         let request = self.volume_request(node.node);
         let (name, size) = (request.name.clone(), exact_size(request.size));
         let change = context.change(&format!("create, measure and delete a scratch volume of {size}"))?;
@@ -148,7 +149,7 @@ impl Scratch {
                 control.call(v1::GetPropertiesRequest { name: name.into() }, Rpc::get_properties);
             let (volume, properties) = (volume::fetch(control, name).await?, properties.await?.properties);
             let drives = control.call(v1::ListDrivesRequest {}, Rpc::list_drives).await?.drives;
-            Ok::<_, CliError>((volume, properties, drives))
+            Ok::<_, Failure>((volume, properties, drives))
         })?;
         check_space(&volume, &drives)?;
         interrupt::check()?;
@@ -158,7 +159,7 @@ impl Scratch {
         let patient = control.with_timeout(EXAMINE_TIMEOUT).with_attempt_timeout(EXAMINE_TIMEOUT);
         let floor = match self.runtime.block_on(patient.call(request, Rpc::examine)) {
             Ok(examination) => Ok(Floor::new(self.node.node, &volume, &drives, &examination.nodes)),
-            Err(error) => Err(CliError::from(error).message),
+            Err(error) => Err(Failure::from(error).message),
         };
         interrupt::check()?;
 
@@ -186,7 +187,7 @@ impl Scratch {
                 }
                 Step::Failed(cause) => {
                     let message = format!("the benchmark cannot use volume {}", self.name);
-                    return Err(CliError::new(2941, exit::FAILURE, message)
+                    return Err(Failure::new(ErrorCode::BENCH_FAILED, message)
                         .cause(cause)
                         .fix("blockctl doctor"));
                 }
@@ -229,7 +230,7 @@ fn check_space(volume: &v1::Volume, drives: &[v1::Drive]) -> Result<()> {
             let (path, node) = (&drive.path, &drive.node_name);
             let [used, capacity, needed] = [used, capacity, needed].map(format_size);
             let message = format!("the benchmark {fills} drive {path} on {node} beyond {FILL_PERCENT_MAX} %");
-            return Err(CliError::new(2940, exit::FULL, message)
+            return Err(Failure::new(ErrorCode::BENCH_NO_SPACE, message)
                 .cause(format!("{used} of {capacity} are in use, and the scratch volume needs {needed}"))
                 .fix("use a smaller --size, or free some space"));
         }
@@ -276,7 +277,7 @@ mod tests {
             let drive = v1::Drive { id: 7, capacity: 1000 << 20, used: used_mib << 20, ..Default::default() };
             check_space(&volume, &[drive]).map_err(|error| error.code)
         };
-        assert_eq!((check(700), check(701)), (Ok(()), Err(2940)));
+        assert_eq!((check(700), check(701)), (Ok(()), Err(ErrorCode::BENCH_NO_SPACE)));
 
         let check_slice = |used_mib: u64| {
             let slice = |used| v1::DriveSlice { capacity: 1000 << 20, used, ..Default::default() };
@@ -284,6 +285,6 @@ mod tests {
             let drive = v1::Drive { id: 7, capacity: 2000 << 20, used, slices, ..Default::default() };
             check_space(&volume, &[drive]).map_err(|error| error.code)
         };
-        assert_eq!((check_slice(700), check_slice(701)), (Ok(()), Err(2940)));
+        assert_eq!((check_slice(700), check_slice(701)), (Ok(()), Err(ErrorCode::BENCH_NO_SPACE)));
     }
 }

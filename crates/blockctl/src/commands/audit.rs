@@ -1,7 +1,7 @@
 //! `blockctl audit`: lists, exports and verifies the audit log.
 
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Format, Output, count, now_ms, table, text_if};
 use crate::values;
 use crate::watch::{self, Stream};
@@ -57,8 +57,8 @@ async fn fetch(control: &Control, filter: ListAuditRequest) -> Result<Log> {
     Ok(Log { records: log.records.into_iter().map(Record::from).collect(), head, suppressed: log.suppressed })
 }
 
-fn damaged(subject: &str, cause: impl ToString) -> CliError {
-    CliError::new(2760, exit::FAILURE, format!("Verification of {subject} has failed"))
+fn damaged(subject: &str, cause: impl ToString) -> Failure {
+    Failure::new(ErrorCode::AUDIT_LOG_DAMAGED, format!("Verification of {subject} has failed"))
         .cause(cause.to_string())
         .fix("compare it with another copy of the log; see docs/guides/audit.md")
 }
@@ -181,13 +181,13 @@ async fn export(context: &Context, path: &Path) -> Result<Output> {
             .and_then(|()| output.flush())
     };
     if path == Path::new("-") {
-        write(&mut std::io::stdout().lock()).map_err(|error| CliError::io("standard output", &error))?;
+        write(&mut std::io::stdout().lock()).map_err(|error| Failure::io("standard output", &error))?;
         eprintln!("Exported {amount}\nHead: {head}");
         return Ok(Output::default());
     }
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
     let written = file.and_then(|mut file| write(&mut file).and_then(|()| file.sync_all()));
-    written.map_err(|error| CliError::io(path.display(), &error))?;
+    written.map_err(|error| Failure::io(path.display(), &error))?;
     let json =
         json!({"file": path.display().to_string(), "records": records.len(), "head": head.to_string()});
     Ok(Output::new("audit.export/1", json, format!("Exported {amount} to {}\nHead: {head}", path.display())))
@@ -270,7 +270,7 @@ fn check_contains(log: &Log, head: &Head, beyond: Defect, subject: &str) -> Resu
         Some(record) if record.hash == head.hash => Ok(()),
         Some(_) => Err(damaged(subject, Defect::Rewritten(head.length))),
         None if head.length > log.head.length => Err(damaged(subject, beyond)),
-        None => Err(CliError::new(2761, exit::PRECONDITION, format!("Cannot verify {subject}"))
+        None => Err(Failure::new(ErrorCode::AUDIT_RECORD_EXPIRED, format!("Cannot verify {subject}"))
             .cause(format!("the cluster no longer retains record {}", head.length))
             .fix("verify a file together with its successors, as in: cat OLD NEW | blockctl audit verify -")),
     }
@@ -278,7 +278,7 @@ fn check_contains(log: &Log, head: &Head, beyond: Defect, subject: &str) -> Resu
 
 /// Checks the chain within a file.
 fn read(path: &Path, subject: &str) -> Result<Verifier> {
-    let io_error = |error| CliError::io(subject, &error);
+    let io_error = |error| Failure::io(subject, &error);
     let input: Box<dyn BufRead> = match path == Path::new("-") {
         true => Box::new(std::io::stdin().lock()),
         false => Box::new(BufReader::new(File::open(path).map_err(io_error)?)),

@@ -2,7 +2,7 @@
 
 use crate::change::Change;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, details, list, table};
 use crate::values;
 use api::v1;
@@ -131,7 +131,7 @@ impl Set {
             generation: old.generation,
         };
         let invalid = |cause: String| {
-            CliError::new(2880, exit::USAGE, "The settings of the read cache are not valid")
+            Failure::new(ErrorCode::INVALID_CACHE_SETTINGS, "The settings of the read cache are not valid")
                 .cause(cause)
                 .fix("`blockctl cache set --help` describes the settings")
         };
@@ -165,7 +165,7 @@ impl Set {
 pub fn generate_secret() -> Result<Secret> {
     let mut key = [0; 32];
     let failed = |error: getrandom::Error| {
-        CliError::io("the random number generator", &std::io::Error::other(error.to_string()))
+        Failure::io("the random number generator", &std::io::Error::other(error.to_string()))
     };
     getrandom::fill(&mut key).map_err(failed)?;
     Ok(Secret::new(key))
@@ -174,10 +174,10 @@ pub fn generate_secret() -> Result<Secret> {
 fn read_password(file: &Path) -> Result<String> {
     let text = if file == Path::new("-") {
         let mut line = String::new();
-        std::io::stdin().read_line(&mut line).map_err(|error| CliError::io("standard input", &error))?;
+        std::io::stdin().read_line(&mut line).map_err(|error| Failure::io("standard input", &error))?;
         line
     } else {
-        std::fs::read_to_string(file).map_err(|error| CliError::io(file.display(), &error))?
+        std::fs::read_to_string(file).map_err(|error| Failure::io(file.display(), &error))?
     };
     Ok(text.lines().next().unwrap_or_default().into())
 }

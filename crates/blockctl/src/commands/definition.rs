@@ -1,7 +1,7 @@
 //! `blockctl project` and `blockctl class`. Both manage named sets of properties, so they share their handlers.
 
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, count, details, table, text_if};
 use crate::values;
 use api::v1::{self, WriteMode};
@@ -191,7 +191,7 @@ impl Kind {
     /// Returns the project or class `name`, or the error that metad gives for a missing one.
     pub async fn find(self, context: &Context, name: &str) -> Result<v1::Definition> {
         let (noun, title) = (self.noun(), if self == Kind::Project { "Project" } else { "Class" });
-        let missing = || CliError::new(1007, exit::NOT_FOUND, format!("{title} {name} not found"));
+        let missing = || Failure::new(ErrorCode::NOT_FOUND, format!("{title} {name} not found"));
         let found = self.fetch(context).await?.into_iter().find(|row| row.name == name);
         found.ok_or_else(|| missing().fix(format!("blockctl {noun} list")))
     }

@@ -1,12 +1,10 @@
 //! `blockctl dev`: the command line of the development cluster in [`dev_cluster`].
 
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{Failure, Result};
 use crate::output::{Output, count, list, table};
 use crate::values;
-use dev_cluster::{
-    DEFAULT_NODES, Daemon, Dashboard, DevCluster, DevError, Options, ProcessState, Role, Signal,
-};
+use dev_cluster::{DEFAULT_NODES, Daemon, Dashboard, DevCluster, Options, ProcessState, Role, Signal};
 use proto::limits::SHARDS_MAX;
 use proto::text::{format_size, parse_size};
 use serde_json::json;
@@ -77,7 +75,7 @@ pub enum Command {
 impl Command {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let Some(cluster) = context.dev_cluster()? else {
-            return Err(CliError::usage("dev commands need the cluster's directory", "add --dir DIR"));
+            return Err(Failure::usage("dev commands need the cluster's directory", "add --dir DIR"));
         };
         match self {
             Command::Up { nodes, drive_size, shards, slices, set, backup } => {
@@ -187,52 +185,4 @@ async fn status(cluster: &DevCluster) -> Result<Output> {
     }
     let text = table(&["NAME", "ROLE", "PID", "STATE", "ADDRESS"], rows);
     with_dashboard(cluster, Output::new("dev.status/1", json!({"processes": processes}), text + "\n")).await
-}
-
-impl From<DevError> for CliError {
-    fn from(error: DevError) -> CliError {
-        let message = error.to_string();
-        let new = |code, exit| CliError::new(code, exit, message);
-        match error {
-            DevError::Io { source, .. } => new(1950, exit::for_io(&source))
-                .fix("check that the directory exists, is writable and has free space, or use another --dir"),
-            DevError::NoCluster(dir) => new(1951, exit::NOT_FOUND)
-                .cause("cluster.json does not exist")
-                .fix(format!("blockctl --dir {} dev up", dir.display())),
-            DevError::Incomplete(dir) => new(1964, exit::STATE)
-                .cause("another dev up is still creating it, or was killed")
-                .fix(format!("blockctl --dir {} dev down --wipe", dir.display())),
-            DevError::NotEmpty(_) => new(1952, exit::CONFLICT).fix("use a new or empty --dir"),
-            DevError::SocketPathTooLong { .. } => {
-                new(1953, exit::USAGE).fix("use a shorter --dir, for example under /tmp")
-            }
-            DevError::NoSpace { .. } => new(1954, exit::FULL)
-                .cause("formatting writes each drive's journal in full")
-                .fix("free some space, or lower --nodes or --drive-size"),
-            DevError::SizeMismatch { .. } => new(1955, exit::CONFLICT)
-                .cause("these values are fixed when the cluster is created")
-                .fix("omit --nodes and --drive-size, or delete the cluster with dev down --wipe"),
-            DevError::MissingProgram(_) => new(1956, exit::PRECONDITION)
-                .cause("the program must be in the same directory as blockctl")
-                .fix("cargo build -p blockd -p metad -p blockctl -p backupd"),
-            DevError::UnknownDaemon { .. } => new(1957, exit::NOT_FOUND).fix("blockctl dev status"),
-            DevError::Exited { log, tail, .. } => new(1958, exit::FAILURE)
-                .cause(format!("its log ends with:\n{tail}"))
-                .fix(format!("less {}", log.display())),
-            DevError::NotReady { log, .. } => new(1959, exit::FAILURE).fix(format!("less {}", log.display())),
-            DevError::StillRunning { pid, .. } => new(1960, exit::FAILURE)
-                .cause("it may be blocked in a system call")
-                .fix(format!("cat /proc/{pid}/stack")),
-            DevError::NoLeader => new(1961, exit::UNREACHABLE)
-                .cause("an election is in progress, or a majority of the metads is down")
-                .fix("blockctl dev start all"),
-            DevError::Format { .. } => {
-                new(1962, exit::FAILURE).fix("correct the problem and run dev up again")
-            }
-            DevError::Damaged(path) => new(1963, exit::FAILURE)
-                .cause("it was edited or only partly written")
-                .fix(format!("inspect {}", path.display())),
-            DevError::Control(error) => error.into(),
-        }
-    }
 }

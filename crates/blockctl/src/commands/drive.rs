@@ -4,7 +4,7 @@ use super::job::DrainOptions;
 use super::pool;
 use crate::admin;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, count, details, drive_id, lasting, table, text_if};
 use api::v1;
 use api::v1::blockd_admin_client::BlockdAdminClient;
@@ -78,10 +78,7 @@ impl Command {
             Command::Lost { drive } => {
                 // The ID is not looked up, because a restored metad may have no record of the drive.
                 let id = u64::from_str_radix(&drive, 16).map_err(|_| {
-                    CliError::usage(
-                        format!("\"{drive}\" is not a drive ID"),
-                        "give all 16 hexadecimal digits",
-                    )
+                    Failure::usage(format!("\"{drive}\" is not a drive ID"), "give all 16 hexadecimal digits")
                 })?;
                 let action = format!("give up any data that only drive {drive} holds");
                 let change = context.destructive_change(&action, &drive)?;
@@ -136,16 +133,16 @@ impl Add {
         // clap's `requires` does not see a global option that precedes the subcommand.
         if self.node.is_some() && context.dir.is_none() {
             let fix = "run the command on the node that has the drive, without --node";
-            return Err(CliError::usage("--node only applies to a development cluster (--dir)", fix));
+            return Err(Failure::usage("--node only applies to a development cluster (--dir)", fix));
         }
         // The default socket belongs to this machine's own blockd, which is not part of a development cluster.
         if self.node.is_none() && context.dir.is_some() && self.socket.as_os_str() == admin::DEFAULT_SOCKET {
             let fix = "name the node that gets the drive, such as --node n1";
-            return Err(CliError::usage("--dir requires --node", fix));
+            return Err(Failure::usage("--dir requires --node", fix));
         }
         // blockd has a different working directory.
         let path =
-            std::path::absolute(&self.path).map_err(|error| CliError::io(self.path.display(), &error))?;
+            std::path::absolute(&self.path).map_err(|error| Failure::io(self.path.display(), &error))?;
         let path = path.display().to_string();
         if let Some(name) = &self.pool {
             pool::find(context, name).await?;
@@ -162,7 +159,9 @@ impl Add {
         let request =
             v1::AddDriveRequest { path: path.clone(), format: !self.no_format, force, slices, pool };
         let request = api::dry_run::request(request, preview.as_ref().map(|_| 0));
-        let Some(added) = api::dry_run::outcome(blockd.add_drive(request).await)?.into_inner() else {
+        let Some(added) =
+            api::dry_run::outcome(blockd.add_drive(request).await).map_err(admin::failure)?.into_inner()
+        else {
             return Ok(preview.unwrap_or_default());
         };
         let id = drive_id(added.drive);
@@ -190,7 +189,7 @@ pub(super) async fn list(context: &Context) -> Result<Vec<v1::Drive>> {
 
 fn list_available() -> Result<Output> {
     let devices =
-        platform::devices::inventory::list().map_err(|error| CliError::io("the block devices", &error))?;
+        platform::devices::inventory::list().map_err(|error| Failure::io("the block devices", &error))?;
     let json = Value::from_iter(devices.iter().map(|device| {
         json!({
             "path": device.path.display().to_string(), "model": device.model, "serial": device.serial,
@@ -219,11 +218,11 @@ pub(super) async fn find(context: &Context, query: &str) -> Result<v1::Drive> {
         matches(drive.id) || drive.slices.iter().any(|slice| matches(slice.id)) || drive.path == query
     });
     match drives.len() {
-        0 => Err(CliError::new(1007, exit::NOT_FOUND, format!("drive \"{query}\" not found"))
+        0 => Err(Failure::new(ErrorCode::NOT_FOUND, format!("drive \"{query}\" not found"))
             .cause("no drive has this ID prefix or path")
             .fix("blockctl drive list")),
         1 => Ok(drives.remove(0)),
-        n => Err(CliError::usage(
+        n => Err(Failure::usage(
             format!("\"{query}\" matches {n} drives"),
             "give more digits of the drive's ID",
         )),

@@ -5,7 +5,7 @@
 
 use super::backup::tasks;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, ago, approximate_duration, table, text_if};
 use crate::progress::Progress;
 use crate::{values, watch};
@@ -137,7 +137,7 @@ pub async fn wait(control: &Control, id: u64, timeout: Duration) -> Result<Outpu
         progress.report(job.done, job.total, || summary(&job));
         if start.elapsed() >= timeout {
             let message = format!("job j{id} is still running after {}", format_duration(timeout));
-            return Err(CliError::new(1924, exit::STATE, message)
+            return Err(Failure::new(ErrorCode::JOB_TIMEOUT, message)
                 .cause(if job.problem.is_empty() { progress_text(&job) } else { job.problem })
                 .fix(format!("blockctl job wait j{id}")));
         }
@@ -149,7 +149,9 @@ pub async fn wait(control: &Control, id: u64, timeout: Duration) -> Result<Outpu
 fn parse_id(text: &str) -> Result<u64> {
     text.strip_prefix('j').unwrap_or(text).parse().map_err(|_| {
         let message = format!("\"{text}\" is not a job ID");
-        CliError::new(1923, exit::USAGE, message).cause("job IDs look like j3 or t3").fix("blockctl job list")
+        Failure::new(ErrorCode::INVALID_JOB_ID, message)
+            .cause("job IDs look like j3 or t3")
+            .fix("blockctl job list")
     })
 }
 

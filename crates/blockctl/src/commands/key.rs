@@ -2,7 +2,7 @@
 
 use crate::change::{Change, check_creatable};
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, count, details, list, table, text_if};
 use api::v1;
 use client::control::{Control, Rpc, request_id};
@@ -114,7 +114,7 @@ fn generate(context: &Context, file: Option<PathBuf>) -> Result<Output> {
     };
     let (file, is_new) = (path.display().to_string(), !path.exists());
     let unusable = |error: keys::Error| {
-        CliError::new(2800, exit::PRECONDITION, format!("Cannot add a wrapping key to {file}"))
+        Failure::new(ErrorCode::KEY_UNAVAILABLE, format!("Cannot add a wrapping key to {file}"))
             .cause(error.to_string())
             .fix("docs/guides/encryption.md describes the key file")
     };
@@ -122,7 +122,7 @@ fn generate(context: &Context, file: Option<PathBuf>) -> Result<Output> {
         true => check_creatable(&path),
         false => File::options().read(true).append(true).open(&path).map(drop),
     };
-    access.map_err(|error| CliError::io(&file, &error))?;
+    access.map_err(|error| Failure::io(&file, &error))?;
     let current = (!is_new).then(|| WrappingKeys::load(&path)).transpose().map_err(unusable)?;
     if let Some(preview) = context.preview(&format!("add a wrapping key to {file}")) {
         return Ok(preview);
@@ -236,10 +236,10 @@ async fn rotate(context: &Context, rewrap_only: bool) -> Result<Output> {
 async fn export(context: &Context, path: &Path) -> Result<Output> {
     let to_stdout = path == Path::new("-");
     let file = if to_stdout { "standard output".into() } else { path.display().to_string() };
-    let io_error = |error| CliError::io(&file, &error);
+    let io_error = |error| Failure::io(&file, &error);
     if !to_stdout {
         if path.exists() {
-            return Err(CliError::new(1926, exit::CONFLICT, format!("{file} already exists"))
+            return Err(Failure::new(ErrorCode::FILE_EXISTS, format!("{file} already exists"))
                 .cause("an export never overwrites a file, which may hold the only copy of a key")
                 .fix("choose another path"));
         }
@@ -280,9 +280,9 @@ pub fn read_export(path: &Path) -> Result<v1::KeyExport> {
         true => ("standard input".into(), std::io::read_to_string(std::io::stdin()).map(String::into_bytes)),
         false => (path.display().to_string(), std::fs::read(path)),
     };
-    let text = String::from_utf8_lossy(&bytes.map_err(|error| CliError::io(&name, &error))?).into_owned();
+    let text = String::from_utf8_lossy(&bytes.map_err(|error| Failure::io(&name, &error))?).into_owned();
     let keys = keys::export::read(&text).map_err(|error| {
-        CliError::new(2802, exit::USAGE, format!("Cannot import the keys in {name}"))
+        Failure::new(ErrorCode::INVALID_KEY_EXPORT, format!("Cannot import the keys in {name}"))
             .cause(error.to_string())
             .fix("give a file from blockctl key export, and not the key file or a backup")
     })?;

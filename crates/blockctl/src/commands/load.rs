@@ -2,7 +2,7 @@
 
 use crate::change::check_creatable;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, details};
 use crate::values;
 use client::nbd_client::{Client, Settings};
@@ -130,7 +130,7 @@ fn format_report(schema: &str, report: &impl serde::Serialize, text: String, ok:
     Output::new(schema, json, text).fail_unless(ok)
 }
 
-fn load_error(error: impl Display) -> CliError {
-    CliError::new(1940, exit::FAILURE, error.to_string())
+fn load_error(error: impl Display) -> Failure {
+    Failure::new(ErrorCode::LOAD_FAILED, error.to_string())
         .fix("check the URI, the path of the log, and blockctl volume show VOLUME")
 }

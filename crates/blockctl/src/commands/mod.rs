@@ -15,6 +15,7 @@ mod cluster;
 mod definition;
 mod dev;
 mod drive;
+mod explain;
 mod job;
 pub mod key;
 mod load;
@@ -28,7 +29,7 @@ mod user;
 pub mod volume;
 
 use crate::context::Context;
-use crate::error::{CliError, INTERRUPTED, Result};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::Output;
 use clap::{CommandFactory, Parser, Subcommand};
 use serde_json::json;
@@ -160,7 +161,7 @@ impl Command {
     pub fn run(self, context: &Context) -> Result<Output> {
         let is_live = self.is_live(context);
         match self.dispatch(context) {
-            Err(error) if is_live && error.code == INTERRUPTED => Ok(Output::default()),
+            Err(error) if is_live && error.code == ErrorCode::INTERRUPTED => Ok(Output::default()),
             result => result,
         }
     }
@@ -212,7 +213,7 @@ impl Command {
             Command::Job(command) => block_on(command.run(context)),
             Command::Load(args) => args.run(context),
             Command::Dev(command) => block_on(command.run(context)),
-            Command::Explain { code } => crate::catalog::explain(&code),
+            Command::Explain { code } => explain::explain(&code),
             Command::Completion { shell } => {
                 let mut script = Vec::new();
                 clap_complete::generate(shell, &mut Cli::command(), "blockctl", &mut script);
@@ -226,7 +227,7 @@ impl Command {
 /// Creates a single-threaded Tokio runtime.
 pub fn runtime() -> Result<Runtime> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| CliError::io("the async runtime", &error))
+    runtime.map_err(|error| Failure::io("the async runtime", &error))
 }
 
 /// Runs an async handler until it finishes, or until SIGINT or SIGTERM arrives.
@@ -240,13 +241,13 @@ pub fn block_on<T>(handler: impl Future<Output = Result<T>>) -> Result<T> {
 fn block_on_erased<T>(handler: Pin<&mut dyn Future<Output = Result<T>>>) -> Result<T> {
     runtime()?.block_on(async {
         let mut terminate =
-            signal(SignalKind::terminate()).map_err(|e| CliError::io("signal handling", &e))?;
+            signal(SignalKind::terminate()).map_err(|e| Failure::io("signal handling", &e))?;
         tokio::select! {
             result = handler => return result,
             _ = tokio::signal::ctrl_c() => {}
             _ = terminate.recv() => {}
         }
-        Err(CliError::interrupted()
+        Err(Failure::interrupted()
             .cause("if the command had already requested a change, that change may still take effect")
             .fix("before repeating a command that changes something, check whether it took effect"))
     })

@@ -249,7 +249,7 @@ fn shard_table(shards: &[v1::ShardActivity]) -> String {
 
 async fn status(context: &Context, local: &admin::LocalNode) -> Result<Output> {
     let mut blockd = BlockdAdminClient::new(local.connect(context).await?);
-    let status = blockd.status(v1::BlockdStatusRequest {}).await?.into_inner();
+    let status = blockd.status(v1::BlockdStatusRequest {}).await.map_err(admin::failure)?.into_inner();
     let cluster = hex::encode(&status.cluster);
     let open = |export: &v1::BlockdExport| format!("{} ({})", export.volume, count(export.clients, "client"));
     let lines_or_none = |lines: &[String]| if lines.is_empty() { "none".into() } else { lines.join("\n") };
@@ -310,7 +310,8 @@ async fn named_or_local(context: &Context, node: Option<String>) -> Result<Strin
     }
     let channel = admin::connect(context, None, admin::DEFAULT_SOCKET.as_ref()).await;
     let channel = channel.map_err(|error| error.fix("name the node in the command, or start blockd"))?;
-    let status = BlockdAdminClient::new(channel).status(v1::BlockdStatusRequest {}).await?;
+    let status =
+        BlockdAdminClient::new(channel).status(v1::BlockdStatusRequest {}).await.map_err(admin::failure)?;
     Ok(status.into_inner().name)
 }
 

@@ -2,7 +2,7 @@
 
 use super::{drive, job};
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, count, details, drive_id, table, text_if};
 use crate::values;
 use api::v1;
@@ -173,7 +173,7 @@ async fn list(context: &Context) -> Result<Vec<v1::Pool>> {
 /// Looks up a pool by its name.
 pub async fn find(context: &Context, name: &str) -> Result<v1::Pool> {
     list(context).await?.into_iter().find(|pool| pool.name == name).ok_or_else(|| {
-        CliError::new(1007, exit::NOT_FOUND, format!("No such pool: {name}"))
+        Failure::new(ErrorCode::NOT_FOUND, format!("No such pool: {name}"))
             .cause("the name is misspelled, or the pool has not been created")
             .fix("blockctl pool list")
     })

@@ -4,7 +4,7 @@ use super::block_on;
 use super::volume::select::Selection;
 use super::volume::space::{self, SnapshotUsage};
 use crate::context::Context;
-use crate::error::{CliError, Result};
+use crate::error::{Failure, Result};
 use crate::output::{Output, ago, count, details, list, now_ms, table, text_if, time_of_day};
 use crate::transfer;
 use crate::values::{self, SnapshotName};
@@ -217,7 +217,7 @@ impl Create {
                         response.unwrap_or_default().snapshots.iter().map(|snapshot| to_json(snapshot, None)),
                     );
                 }
-                Err(CliError { code, message, .. }) => {
+                Err(Failure { code, message, .. }) => {
                     lines += &format!("\n{} FAILED: {message} (E{code})", volume.name);
                     failed
                         .push(json!({"volume": volume.name, "code": format!("E{code}"), "message": message}));
@@ -473,7 +473,7 @@ async fn label(context: &Context, name: &SnapshotName, labels: &[String]) -> Res
             remove.push(key.to_owned());
         } else {
             let fix = "use KEY=VALUE to set a label, or KEY- to remove one";
-            return Err(CliError::usage(format!("invalid label \"{label}\""), fix));
+            return Err(Failure::usage(format!("invalid label \"{label}\""), fix));
         }
     }
     let change = context.change(&format!("update the labels of snapshot {name}: {}", list(labels)))?;

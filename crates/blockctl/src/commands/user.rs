@@ -1,7 +1,7 @@
 //! `blockctl user`: client certificates for people and programs.
 
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, table};
 use crate::values;
 use api::v1;
@@ -101,10 +101,10 @@ impl Create {
     async fn run(self, context: &Context) -> Result<Output> {
         let Create { name, role, project, output, ttl, replace } = self;
         let role = role.map(|role| join_role(&role, project.as_deref())).transpose()?;
-        let io_error = |error| CliError::io(output.display(), &error);
+        let io_error = |error| Failure::io(output.display(), &error);
         let names = || CREDENTIAL_FILES.into_iter().chain([CONFIG_FILE]);
         if let Some(path) = names().map(|file| output.join(file)).find(|path| !replace && path.exists()) {
-            return Err(CliError::new(1926, exit::CONFLICT, format!("{} already exists", path.display()))
+            return Err(Failure::new(ErrorCode::FILE_EXISTS, format!("{} already exists", path.display()))
                 .fix("choose another directory, or add --replace"));
         }
         let change = context.change(&format!("create user {name}"))?;
@@ -180,7 +180,7 @@ pub fn confirm_leaving_project(context: &Context, holder: &str, old: &str, new: 
 pub fn join_role(role: &str, project: Option<&str>) -> Result<String> {
     let text = project.map_or_else(|| role.into(), |project| format!("{role}:{project}"));
     let rights =
-        text.parse::<Rights>().map_err(|cause| CliError::usage(cause, "correct or omit --project"))?;
+        text.parse::<Rights>().map_err(|cause| Failure::usage(cause, "correct or omit --project"))?;
     Ok(rights.to_string())
 }
 

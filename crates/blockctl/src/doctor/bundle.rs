@@ -7,7 +7,7 @@ use super::gather::admin_sockets;
 use super::redact::redact;
 use crate::commands::Cli;
 use crate::context::Context;
-use crate::error::{CliError, INTERRUPTED, Result, exit};
+use crate::error::{ErrorCode, Failure, Result, from_clap};
 use crate::output::{Format, Output};
 use clap::Parser;
 use dev_cluster::DevCluster;
@@ -44,8 +44,8 @@ const STATE: [(&str, &[&str]); 14] = [
 const LOG_LINES: usize = 5000;
 const METRICS_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn already_exists(path: &Path) -> CliError {
-    CliError::new(2640, exit::CONFLICT, format!("{} already exists", path.display()))
+fn already_exists(path: &Path) -> Failure {
+    Failure::new(ErrorCode::BUNDLE_EXISTS, format!("{} already exists", path.display()))
         .cause("a support bundle never replaces a file")
         .fix("choose another name, or delete the file")
 }
@@ -60,7 +60,7 @@ pub fn check_path(path: &Path) -> Result<()> {
         return Err(already_exists(path));
     }
     rustix::fs::access(directory_of(path), rustix::fs::Access::WRITE_OK)
-        .map_err(|error| CliError::io(directory_of(path).display(), &error.into()))
+        .map_err(|error| Failure::io(directory_of(path).display(), &error.into()))
 }
 
 /// Collects the remaining files and writes the archive. Returns one line for each item that could not be collected.
@@ -85,7 +85,7 @@ pub fn write(context: &Context, path: &Path, mut evidence: Evidence, report: &Ou
     bundle.add("missing.txt", bundle.missing.iter().map(|line| format!("{line}\n")).collect());
     bundle.save(path, evidence.now_ms / 1000).map_err(|error| match error.kind() {
         ErrorKind::AlreadyExists => already_exists(path),
-        _ => CliError::io(path.display(), &error),
+        _ => Failure::io(path.display(), &error),
     })?;
     Ok(bundle.missing)
 }
@@ -116,14 +116,18 @@ impl Bundle {
         }
         let show = evidence.volume_name.as_deref().map(|name| ["volume", "show", "--", name]);
         let commands = STATE.into_iter().chain(show.as_ref().map(|words| ("volume", &words[..])));
-        let run =
-            |words: &[&str]| Cli::try_parse_from(["blockctl"].iter().chain(words))?.command.run(context);
+        let run = |words: &[&str]| {
+            Cli::try_parse_from(["blockctl"].iter().chain(words))
+                .map_err(|error| from_clap(&error))?
+                .command
+                .run(context)
+        };
         std::thread::scope(|scope| {
             let threads: Vec<_> =
                 commands.map(|(name, words)| (name, scope.spawn(move || run(words)))).collect();
             for (name, thread) in threads {
                 let json = match thread.join().expect("commands do not panic") {
-                    Err(error) if error.code == INTERRUPTED => return Err(CliError::interrupted()),
+                    Err(error) if error.code == ErrorCode::INTERRUPTED => return Err(Failure::interrupted()),
                     result => result.map(|output| output.render(Format::Json)).map_err(|error| error.message),
                 };
                 self.try_add(&format!("state/{name}.json"), json);
@@ -248,7 +252,10 @@ mod tests {
         bundle.save(&path, 0).unwrap();
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(Bundle::default().save(&path, 0).unwrap_err().kind(), ErrorKind::AlreadyExists);
-        assert_eq!((check_path(&path).unwrap_err().code, dir.path().read_dir().unwrap().count()), (2640, 1));
+        assert_eq!(
+            (check_path(&path).unwrap_err().code, dir.path().read_dir().unwrap().count()),
+            (ErrorCode::BUNDLE_EXISTS, 1)
+        );
 
         let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(std::fs::File::open(path).unwrap()));
         let entry = archive.entries().unwrap().next().unwrap().unwrap();

@@ -1,6 +1,6 @@
 //! The facts on which the rules work. Any of them may be missing, because the cluster may be broken.
 
-use crate::error::CliError;
+use crate::error::Failure;
 use api::v1::{
     ApiToken, BlockdStatus, ClusterSample, DaemonVersion, Drive, DriveSample, HealthCheck, LinkProbe,
     MetadInfo, Node, NodeExamination, User, Versions, Volume,
@@ -25,7 +25,7 @@ pub struct Evidence {
     /// Whether this is a development cluster, whose daemons are not run by systemd.
     pub is_dev: bool,
     /// Why no leader has responded. If it is set, all fields from `sample` on are empty.
-    pub leader_error: Option<CliError>,
+    pub leader_error: Option<Failure>,
     /// The metads that have responded, by id.
     pub metads: BTreeMap<u64, Metad>,
     /// Why the other metads have not responded, by address or socket.

@@ -3,7 +3,7 @@
 use super::evidence::{Evidence, Metad};
 use crate::admin;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::output::now_ms;
 use api::error::root_cause;
 use api::v1::blockd_admin_client::BlockdAdminClient;
@@ -23,8 +23,6 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(8);
 const EXAMINE_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long to wait for a daemon's description of itself.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(3);
-/// The error code with which the client reports a call that metad does not know.
-const UNKNOWN_CALL: u32 = 1910;
 /// The number of a clone's ancestors that count as part of its path.
 const PARENTS_MAX: usize = 16;
 
@@ -96,7 +94,7 @@ async fn ask_cluster(control: &Control, logs: bool, evidence: &mut Evidence) -> 
 }
 
 fn is_unknown_call(error: &ControlError) -> bool {
-    matches!(error, ControlError::Refused(detail) if detail.code == UNKNOWN_CALL)
+    matches!(error, ControlError::Refused(detail) if detail.error_code() == ErrorCode::UNSUPPORTED_REQUEST)
 }
 
 /// Takes a sample. A leader of an older release has no such call, but provides everything except the measurements.
@@ -175,7 +173,7 @@ fn or_gap<T>(
     let record = |error| {
         let is_old = is_unknown_call(&error);
         let reason =
-            if is_old { "the leader runs an older release".into() } else { CliError::from(error).message };
+            if is_old { "the leader runs an older release".into() } else { Failure::from(error).message };
         gaps.push(format!("{consequence}: {reason}"));
     };
     result.map_err(record).ok()

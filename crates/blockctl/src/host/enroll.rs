@@ -5,7 +5,7 @@ use super::network::{check_local, route_to};
 use super::{DATA_PORT, METAD_PORT};
 use crate::admin;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::output::{Output, details};
 use api::v1;
 use api::v1::blockd_admin_client::BlockdAdminClient;
@@ -107,8 +107,8 @@ fn name(text: &str) -> std::result::Result<String, String> {
     is_valid.then(|| text.to_owned()).ok_or_else(expected)
 }
 
-fn already_a_member(cause: impl AsRef<str>) -> CliError {
-    CliError::new(2300, exit::CONFLICT, "this host already belongs to a cluster")
+fn already_a_member(cause: impl AsRef<str>) -> Failure {
+    Failure::new(ErrorCode::HOST_HAS_CLUSTER, "this host already belongs to a cluster")
         .cause(cause)
         .fix("check blockctl cluster status; to start over, remove the node and run blockctl node reset")
 }
@@ -127,7 +127,7 @@ impl Init {
             return Ok(Output::new("cluster.init/1", json, format!("Created cluster {name}")));
         }
         let fix = "give the address at which the other hosts reach this one, such as --address 10.0.0.1";
-        let address = address.ok_or_else(|| CliError::usage("--address is required", fix))?;
+        let address = address.ok_or_else(|| Failure::usage("--address is required", fix))?;
         let mut host = Host::examine(node)?;
         if host.metad_credential.is_none() && host.blockd_credential.is_some() {
             return Err(already_a_member("its blockd is enrolled"));
@@ -136,7 +136,7 @@ impl Init {
         let storage = host.chosen_storage_address().unwrap_or_else(|| address.with_port(DATA_PORT));
         host.check_storage_address(&storage)?;
         if storage == address {
-            return Err(CliError::usage(
+            return Err(Failure::usage(
                 "--address and --storage-address need different ports",
                 "omit the ports",
             ));
@@ -191,7 +191,7 @@ impl Join {
             return Ok(Output::new("cluster.join/1", json, format!("Joined the cluster as metad {id}")));
         }
         if witness && token.node_only {
-            return Err(CliError::usage("a node-only token cannot add a witness", "blockctl cluster token"));
+            return Err(Failure::usage("a node-only token cannot add a witness", "blockctl cluster token"));
         }
         let mut host = Host::examine(node)?;
         // A member that has missed a rotation or a recovery also has another authority, but cannot reach its cluster.
@@ -240,10 +240,12 @@ fn read_token(argument: &str) -> Result<Token> {
     let mut text = argument.to_owned();
     if argument == "-" {
         text.clear();
-        std::io::stdin().read_line(&mut text).map_err(|error| CliError::io("standard input", &error))?;
+        std::io::stdin().read_line(&mut text).map_err(|error| Failure::io("standard input", &error))?;
     }
     let fix = "copy the whole output of blockctl cluster token from a host of the cluster";
-    text.parse().map_err(|error: pki::Error| CliError::new(1003, exit::USAGE, error.to_string()).fix(fix))
+    text.parse().map_err(|error: pki::Error| {
+        Failure::new(ErrorCode::INVALID_JOIN_TOKEN, error.to_string()).with_exit(exit::USAGE).fix(fix)
+    })
 }
 
 /// Returns whether the holder of `credential` trusts the authority that has issued `token`.
@@ -298,7 +300,7 @@ impl Host {
         }
         let name = node_name.or(configured).or_else(platform::host_name).unwrap_or_default();
         let name = self::name(&name)
-            .map_err(|_| CliError::usage("the host name is not a valid name", "add --node-name"))?;
+            .map_err(|_| Failure::usage("the host name is not a valid name", "add --node-name"))?;
         Ok(Host {
             name,
             zone,
@@ -351,7 +353,7 @@ impl Host {
     /// Checks that this host can join with `token`. Returns its address, and the one from which it reaches the cluster.
     fn check_join(&self, token: &Token, address: Option<Address>) -> Result<(Address, IpAddr)> {
         let route = route_to(&token.metads).map_err(|cause| {
-            CliError::new(2302, exit::UNREACHABLE, "cannot reach the cluster that issued the token")
+            Failure::new(ErrorCode::HOSTS_UNREACHABLE, "cannot reach the cluster that issued the token")
                 .cause(cause)
                 .fix("check the network and the firewall, and that metad runs on those hosts")
         })?;
@@ -365,9 +367,12 @@ impl Host {
             false => self.check_address(&checked)?,
         };
         if local.is_loopback() && !route.is_loopback() {
-            return Err(CliError::new(2301, exit::USAGE, format!("cannot use {address} as --address"))
-                .cause("other hosts cannot connect to a loopback address")
-                .fix(format!("omit the option, which selects {route}")));
+            return Err(Failure::new(
+                ErrorCode::UNUSABLE_ADDRESS,
+                format!("cannot use {address} as --address"),
+            )
+            .cause("other hosts cannot connect to a loopback address")
+            .fix(format!("omit the option, which selects {route}")));
         }
         self.chosen_storage_address().map_or(Ok(()), |storage| self.check_storage_address(&storage))?;
         Ok((address, route))
@@ -386,7 +391,7 @@ impl Host {
         let peers: Vec<String> = others.map(|node| node.data_address).collect();
         let local = if peers.is_empty() { Ok(route) } else { route_to(&peers) };
         let local = local.map_err(|cause| {
-            CliError::new(2302, exit::UNREACHABLE, "cannot reach any other node on the storage network")
+            Failure::new(ErrorCode::HOSTS_UNREACHABLE, "cannot reach any other node on the storage network")
                 .cause(cause)
                 .fix("connect this host to that network and run the command again, or add --witness")
         })?;

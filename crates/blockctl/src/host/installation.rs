@@ -1,6 +1,6 @@
 //! The configuration file, state directory and systemd service of each daemon on this host.
 
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result, exit};
 use pki::Credential;
 use platform::files;
 use std::io::{self, Write};
@@ -30,22 +30,22 @@ impl Installation {
     /// Returns this host's metad and blockd. Fails unless this user can configure and start them.
     pub fn daemons(&self) -> Result<[Daemon; 2]> {
         let root =
-            std::path::absolute(&self.root).map_err(|error| CliError::io(self.root.display(), &error))?;
+            std::path::absolute(&self.root).map_err(|error| Failure::io(self.root.display(), &error))?;
         let directory = root.join("etc/blockd");
         let existing = directory.ancestors().find(|path| path.exists()).unwrap_or(&root);
         rustix::fs::access(existing, rustix::fs::Access::WRITE_OK)
-            .map_err(|error| CliError::io(existing.display(), &error.into()))?;
+            .map_err(|error| Failure::io(existing.display(), &error.into()))?;
         if !self.no_systemd {
             systemctl(&["cat", "metad.service", "blockd.service"]).map_err(|cause| {
-                CliError::new(2304, exit::PRECONDITION, "systemd cannot run metad and blockd on this host")
+                Failure::new(ErrorCode::SERVICES_MISSING, "systemd cannot run metad and blockd on this host")
                     .cause(cause)
                     .fix("install the blockd package, or add --no-systemd and start the daemons yourself")
             })?;
         }
         let load = |name| {
             let path = directory.join(format!("{name}.toml"));
-            let text = files::read_optional(&path).map_err(|error| CliError::io(path.display(), &error))?;
-            Ok::<_, CliError>(Daemon { name, root: root.clone(), systemd: !self.no_systemd, path, text })
+            let text = files::read_optional(&path).map_err(|error| Failure::io(path.display(), &error))?;
+            Ok::<_, Failure>(Daemon { name, root: root.clone(), systemd: !self.no_systemd, path, text })
         };
         Ok([load("metad")?, load("blockd")?])
     }
@@ -106,7 +106,7 @@ impl Daemon {
     /// Returns the daemon's credential, which it has once it has joined a cluster.
     pub fn credential(&self) -> Result<Option<Credential>> {
         let path = self.state_dir().join(api::enroll::CREDENTIAL_FILE);
-        Credential::load(&path).map_err(|error| CliError::io("the credential", &io::Error::other(error)))
+        Credential::load(&path).map_err(|error| Failure::io("the credential", &io::Error::other(error)))
     }
 
     /// Sets these keys in the configuration file, and keeps its other lines. Returns whether the file has changed.
@@ -124,7 +124,7 @@ impl Daemon {
         let directory = self.root.join("etc/blockd");
         std::fs::create_dir_all(&directory)
             .and_then(|()| files::replace(&directory, &format!("{}.toml", self.name), &text))
-            .map_err(|error| CliError::io(self.path.display(), &error))?;
+            .map_err(|error| Failure::io(self.path.display(), &error))?;
         self.text = Some(text);
         Ok(true)
     }
@@ -147,7 +147,7 @@ impl Daemon {
             writeln!(file, "{token}")?;
             std::fs::rename(&temporary, &path)
         };
-        write().map_err(|error| CliError::io(path.display(), &error))
+        write().map_err(|error| Failure::io(path.display(), &error))
     }
 
     /// Returns whether a process holds the lock on the state directory.
@@ -176,8 +176,8 @@ impl Daemon {
     }
 
     /// Returns an error that quotes the end of the daemon's log.
-    pub fn failure(&self, message: String) -> CliError {
-        let error = CliError::new(2305, exit::FAILURE, message);
+    pub fn failure(&self, message: String) -> Failure {
+        let error = Failure::new(ErrorCode::SERVICE_FAILED, message);
         if !self.systemd {
             return error.fix(format!("start {} and check its log, then run the command again", self.name));
         }
@@ -196,7 +196,10 @@ impl Daemon {
 
     /// Stops the service. Without systemd, fails if the daemon is running.
     pub fn stop(&self) -> Result<()> {
-        let failed = || CliError::new(2305, exit::STATE, format!("{} is still running", self.name));
+        let failed = || {
+            Failure::new(ErrorCode::SERVICE_FAILED, format!("{} is still running", self.name))
+                .with_exit(exit::STATE)
+        };
         // The socket would start blockd again for the next NBD client.
         let arguments: &[&str] = if self.name == "blockd" {
             &["stop", "blockd.socket", "blockd.service"]
@@ -221,7 +224,7 @@ impl Daemon {
     /// Deletes the configuration file, without which systemd does not start the service.
     pub fn unconfigure(&self) -> Result<()> {
         let removed = if self.is_configured() { std::fs::remove_file(&self.path) } else { Ok(()) };
-        removed.map_err(|error| CliError::io(self.path.display(), &error))
+        removed.map_err(|error| Failure::io(self.path.display(), &error))
     }
 }
 

@@ -1,6 +1,6 @@
 //! The checks of addresses that precede any change to the host.
 
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use platform::Address;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, TcpListener, TcpStream};
@@ -12,7 +12,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// port must be free unless it is `ours`.
 pub fn check_local(option: &str, address: &Address, ours: bool) -> Result<IpAddr> {
     let refuse = |cause: &str, fix: &str| {
-        CliError::new(2301, exit::USAGE, format!("cannot use {address} as {option}")).cause(cause).fix(fix)
+        Failure::new(ErrorCode::UNUSABLE_ADDRESS, format!("cannot use {address} as {option}"))
+            .cause(cause)
+            .fix(fix)
     };
     let own = "give one of this host's addresses; `ip address` lists them";
     if address.is_wildcard() || address.port() == 0 {

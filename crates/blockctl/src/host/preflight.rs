@@ -2,7 +2,7 @@
 
 use super::{DATA_PORT, path};
 use crate::context::Context;
-use crate::error::{CliError, Result};
+use crate::error::{Failure, Result};
 use crate::output::{Output, count, list, table};
 use api::v1;
 use client::control::Rpc;
@@ -70,10 +70,10 @@ impl Preflight {
 
     fn devices(&self, report: &mut Report) -> Result<Vec<Device>> {
         if !self.devices.is_empty() {
-            let describe = |path: &PathBuf| inventory::at(path).map_err(|e| CliError::io(path.display(), &e));
+            let describe = |path: &PathBuf| inventory::at(path).map_err(|e| Failure::io(path.display(), &e));
             return self.devices.iter().map(describe).collect();
         }
-        let mut devices = inventory::list().map_err(|error| CliError::io("the block devices", &error))?;
+        let mut devices = inventory::list().map_err(|error| Failure::io("the block devices", &error))?;
         // An empty partition or logical volume may be reserved for something else.
         devices.retain(|device| device.is_disk || device.reason.is_none());
         devices.retain(|device| {
@@ -90,7 +90,7 @@ impl Preflight {
 async fn other_nodes(context: &Context, report: &mut Report) -> Vec<Address> {
     let nodes = async {
         let control = context.control()?.with_timeout(CLUSTER_TIMEOUT);
-        Ok::<_, CliError>(control.call(v1::ListNodesRequest {}, Rpc::list_nodes).await?.nodes)
+        Ok::<_, Failure>(control.call(v1::ListNodesRequest {}, Rpc::list_nodes).await?.nodes)
     };
     let nodes = nodes.await.unwrap_or_default();
     let mut peers: Vec<Address> = nodes.iter().filter_map(|node| node.data_address.parse().ok()).collect();

@@ -2,7 +2,7 @@
 
 use super::installation::{Daemon, Installation};
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, list, text_if};
 use api::v1;
 use client::control::{Control, ControlError, DEFAULT_TIMEOUT, Rpc};
@@ -11,9 +11,6 @@ use proto::limits::DRIVE_MIN;
 use serde_json::json;
 use std::io;
 use std::path::{Path, PathBuf};
-
-/// The error code with which the cluster refuses a metad that it has removed.
-const REMOVED: u32 = 2102;
 
 /// Make this host forget its cluster, so that it can join one again.
 ///
@@ -33,7 +30,7 @@ pub struct Reset {
 impl Reset {
     pub async fn run(self, context: &Context) -> Result<Output> {
         if context.names_cluster() {
-            return Err(CliError::usage("node reset applies to this host only", "omit --dir and --endpoint"));
+            return Err(Failure::usage("node reset applies to this host only", "omit --dir and --endpoint"));
         }
         let [metad, blockd] = self.installation.daemons()?;
         if !self.force {
@@ -58,7 +55,7 @@ impl Reset {
             let directory = daemon.state_dir();
             if directory.exists() {
                 empty(&directory, keep_from, &mut kept)
-                    .map_err(|error| CliError::io(directory.display(), &error))?;
+                    .map_err(|error| Failure::io(directory.display(), &error))?;
             }
             daemon.unconfigure()?;
         }
@@ -74,7 +71,7 @@ impl Reset {
 
 /// Fails unless the cluster can do without this host's state.
 async fn check_removed(metad: &Daemon, blockd: &Daemon) -> Result<()> {
-    let refuse = |message: &str, fix: &str| Err(CliError::new(2303, exit::PRECONDITION, message).fix(fix));
+    let refuse = |message: &str, fix: &str| Err(Failure::new(ErrorCode::HOST_NOT_REMOVED, message).fix(fix));
     let remove = "run blockctl node remove on another host first, or add --force";
     if metad.credential()?.is_none() {
         // A node can only be removed while it is down.
@@ -83,7 +80,7 @@ async fn check_removed(metad: &Daemon, blockd: &Daemon) -> Result<()> {
     }
     let control = Control::new(vec![metad.admin_socket().display().to_string()], DEFAULT_TIMEOUT)?;
     match control.call(v1::ListMetadsRequest {}, Rpc::list_metads).await {
-        Err(ControlError::Refused(detail)) if detail.code == REMOVED => Ok(()),
+        Err(ControlError::Refused(detail)) if detail.error_code() == ErrorCode::CERTIFICATE_REVOKED => Ok(()),
         Ok(_) => refuse("this host is still a member of its cluster", remove),
         Err(error) => refuse("cannot verify that this host was removed", "start metad, or add --force")
             .map_err(|refusal| refusal.cause(error.to_string())),
@@ -102,7 +99,7 @@ async fn leave(metad: &Daemon) -> Result<()> {
     }
     match control.call(v1::RemoveMetadRequest { id, demote: false }, Rpc::remove_metad).await {
         // A leader that removes itself repeats the request with its revoked certificate.
-        Err(ControlError::Refused(detail)) if detail.code == REMOVED => Ok(()),
+        Err(ControlError::Refused(detail)) if detail.error_code() == ErrorCode::CERTIFICATE_REVOKED => Ok(()),
         result => Ok(result.map(drop)?),
     }
 }

@@ -8,7 +8,7 @@ use super::{Cluster, Ranges, check_comparable, nbd_error, ranges_with_flag, wind
 use crate::change::check_creatable;
 use crate::commands::key::warn_of_plaintext;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::output::Output;
 use crate::progress::Progress;
 use crate::values::SnapshotName;
@@ -147,7 +147,7 @@ impl Sink {
         let name = path.display().to_string();
         let mut sink = Sink { file: None, name, existing: Existing::Nothing, failed: false };
         if path == Path::new("-") {
-            let error = CliError::usage("cannot resume an export to standard output", "export to a file");
+            let error = Failure::usage("cannot resume an export to standard output", "export to a file");
             return if resume { Err(error) } else { Ok(sink) };
         }
         let io_error = |error| open_error(path, &error);
@@ -199,12 +199,12 @@ impl Sink {
 
     fn note_failure(&mut self, result: std::io::Result<()>) -> Result<()> {
         self.failed |= result.is_err();
-        result.map_err(|error| CliError::io(&self.name, &error))
+        result.map_err(|error| Failure::io(&self.name, &error))
     }
 }
 
-fn open_error(path: &Path, error: &std::io::Error) -> CliError {
-    match (error.kind(), CliError::io(path.display(), error)) {
+fn open_error(path: &Path, error: &std::io::Error) -> Failure {
+    match (error.kind(), Failure::io(path.display(), error)) {
         (ErrorKind::AlreadyExists, error) => error.fix("continue it with --resume, or choose another file"),
         (_, error) => error,
     }
@@ -216,14 +216,16 @@ fn scan_existing(file: &mut File, path: &Path, header: &Begin) -> Result<(u64, E
     let mut buffer = vec![0; 1 << 20];
     let (mut header_matches, mut complete) = (false, false);
     'file: loop {
-        let len = file.read(&mut buffer).map_err(|error| CliError::io(path.display(), &error))?;
+        let len = file.read(&mut buffer).map_err(|error| Failure::io(path.display(), &error))?;
         let mut input = &buffer[..len];
         loop {
             match reader.next(&mut input) {
                 Ok(Some(Item::Begin(found))) if *found == *header => header_matches = true,
                 Ok(Some(Item::Begin(_))) => {
                     let message = format!("cannot resume {}: it holds a different stream", path.display());
-                    return Err(CliError::new(1941, exit::CONFLICT, message).fix("choose another file"));
+                    return Err(Failure::new(ErrorCode::INVALID_STREAM, message)
+                        .with_exit(exit::CONFLICT)
+                        .fix("choose another file"));
                 }
                 Ok(Some(item)) => complete |= matches!(item, Item::End(_)),
                 Ok(None) if len > 0 => break,
@@ -443,7 +445,7 @@ mod tests {
             "the file is already complete"
         );
         // A file with other contents is never overwritten.
-        assert_eq!(resumed(b"something else altogether").err().unwrap().code, 1941);
+        assert_eq!(resumed(b"something else altogether").err().unwrap().code, ErrorCode::INVALID_STREAM);
         assert_eq!(std::fs::read(&path).unwrap(), b"something else altogether");
         std::fs::write(&path, &complete).unwrap();
         let other = Begin { volume: "w".into(), ..header.clone() };

@@ -5,7 +5,7 @@
 
 use super::export::zero_runs;
 use super::{Ranges, interrupt, query_ranges, windows};
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::progress::Progress;
 use client::nbd_client::{Client, Error};
 use nbd::client::{Command, Outcome};
@@ -53,8 +53,8 @@ struct Piece {
 }
 
 /// Returns the error for a source that cannot be read.
-pub fn unreadable(name: &str, cause: &impl ToString) -> CliError {
-    CliError::new(2420, exit::FAILURE, format!("cannot read {name}")).cause(cause.to_string())
+pub fn unreadable(name: &str, cause: &impl ToString) -> Failure {
+    Failure::new(ErrorCode::IMAGE_UNREADABLE, format!("cannot read {name}")).cause(cause.to_string())
 }
 
 /// Waits for the next message, or returns `None` once the sender is gone. Fails if a signal arrives.
@@ -114,7 +114,7 @@ impl Source {
         // If the writer has given up, it reports its own error instead of this one.
         let emit = |offset, bytes: Vec<u8>| {
             let piece = Piece { offset, runs: zero_runs(&bytes), bytes };
-            sender.send(piece).map_err(|_| CliError::interrupted())
+            sender.send(piece).map_err(|_| Failure::interrupted())
         };
         let result = match &mut self.reader {
             Reader::Seekable(file) => read_seekable(file, name, size, emit),
@@ -173,10 +173,10 @@ fn read_seekable(
 fn read_stream(file: &File, name: &str, size: u64, emit: impl Fn(u64, Vec<u8>) -> Result<()>) -> Result<()> {
     let read = |len: u32| {
         let mut bytes = Vec::with_capacity(len as usize);
-        file.take(len.into()).read_to_end(&mut bytes).map(|_| bytes).map_err(|e| CliError::io(name, &e))
+        file.take(len.into()).read_to_end(&mut bytes).map(|_| bytes).map_err(|e| Failure::io(name, &e))
     };
     let mismatch = |message: String| {
-        CliError::new(2422, exit::FAILURE, message)
+        Failure::new(ErrorCode::IMAGE_SIZE_MISMATCH, message)
             .fix("give the exact length of the image with --size, and check the program that writes it")
     };
     for (offset, len) in (Splitter { position: 0, size }).split(0..size) {

@@ -9,7 +9,7 @@ use crate::admin::LocalNode;
 use crate::change::check_creatable;
 use crate::commands::key::warn_of_plaintext;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, exact_size, now_ms};
 use crate::values::SnapshotName;
 use api::v1;
@@ -78,7 +78,7 @@ impl ExportImage {
             request_id: request_id(),
             ..Default::default()
         };
-        let no_snapshot = |error: CliError| error.cause("a volume is exported through a temporary snapshot");
+        let no_snapshot = |error: Failure| error.cause("a volume is exported through a temporary snapshot");
         if context.dry_run {
             let change = context.change(&format!("export {name} ({}) to {to}", exact_size(size)))?;
             if given.is_none() {
@@ -111,13 +111,13 @@ impl ExportImage {
         if self.file == Path::new("-") { "standard output".into() } else { self.file.display().to_string() }
     }
 
-    fn refusal(&self, cause: impl AsRef<str>) -> CliError {
+    fn refusal(&self, cause: impl AsRef<str>) -> Failure {
         let message = format!("cannot export {} to {}", self.name, self.destination_name());
-        CliError::new(2423, exit::CONFLICT, message).cause(cause)
+        Failure::new(ErrorCode::UNUSABLE_DESTINATION, message).cause(cause)
     }
 
     fn destination(&self, size: u64) -> Result<Destination> {
-        let io_error = |error| CliError::io(self.file.display(), &error);
+        let io_error = |error| Failure::io(self.file.display(), &error);
         if self.file == Path::new("-") {
             let terminal = self.refusal("it is a terminal").fix("redirect it, or give a file");
             return if io::stdout().is_terminal() { Err(terminal) } else { Ok(Destination::Stdout) };
@@ -184,7 +184,7 @@ impl ExportImage {
         let data_bytes = match destination {
             Destination::File(path) => write_file(source, &path, self.overwrite),
             Destination::Device(device) => write_sequentially(source, &device, &to, true)
-                .and_then(|bytes| device.sync_all().map(|()| bytes).map_err(|e| CliError::io(&to, &e)))
+                .and_then(|bytes| device.sync_all().map(|()| bytes).map_err(|e| Failure::io(&to, &e)))
                 .map_err(|error| error.cause(format!("{to} may hold a part of the image"))),
             Destination::Stdout => write_stdout(source, to),
         };
@@ -195,7 +195,7 @@ impl ExportImage {
 /// A failure is only a warning, because it does not affect the image.
 fn delete_temporary(cluster: &Cluster, name: &SnapshotName) {
     let request = v1::DeleteSnapshotRequest { name: Some(name.to_api()), request_id: request_id() };
-    if let Err(CliError { message, .. }) = cluster.call(request, Rpc::delete_snapshot) {
+    if let Err(Failure { message, .. }) = cluster.call(request, Rpc::delete_snapshot) {
         eprintln!(
             "warning: the temporary snapshot remains ({message}); run: blockctl snapshot delete {name}"
         );
@@ -203,7 +203,7 @@ fn delete_temporary(cluster: &Cluster, name: &SnapshotName) {
 }
 
 fn write_file(source: Source, path: &Path, overwrite: bool) -> Result<u64> {
-    let io_error = |error| CliError::io(path.display(), &error);
+    let io_error = |error| Failure::io(path.display(), &error);
     let dir = path.parent().expect("an absolute path of a file has a parent");
     let partial = NamedTempFile::with_prefix_in("blockctl-partial-", dir);
     let partial = match partial.and_then(|file| file.as_file().set_len(source.size).map(|()| file)) {
@@ -226,7 +226,7 @@ fn write_file(source: Source, path: &Path, overwrite: bool) -> Result<u64> {
 fn write_stdout(source: Source, name: String) -> Result<u64> {
     let (sender, receiver) = std::sync::mpsc::channel();
     // `Stdout` would search the image for newlines.
-    let stdout = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(|e| CliError::io(&name, &e))?);
+    let stdout = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(|e| Failure::io(&name, &e))?);
     std::thread::spawn(move || sender.send(write_sequentially(source, &stdout, &name, false)));
     receive(&receiver)?.expect("the writer does not panic")
 }
@@ -234,8 +234,8 @@ fn write_stdout(source: Source, name: String) -> Result<u64> {
 /// Writes every byte of the image, including its zeroes.
 fn write_sequentially(source: Source, mut file: &File, name: &str, is_device: bool) -> Result<u64> {
     let io_error = |error: io::Error| match error.kind() {
-        ErrorKind::BrokenPipe => CliError::io(name, &error).fix("check the program that reads the image"),
-        _ => CliError::io(name, &error),
+        ErrorKind::BrokenPipe => Failure::io(name, &error).fix("check the program that reads the image"),
+        _ => Failure::io(name, &error),
     };
     let zeroes = vec![0; ZERO_WRITE_BYTES];
     let zero = move |mut position: u64, end: u64| {

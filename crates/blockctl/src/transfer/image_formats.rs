@@ -5,7 +5,7 @@
 //! unless the user allows them.
 
 use super::image::unreadable;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
 use serde_json::Value;
@@ -86,7 +86,7 @@ pub struct Image {
 
 impl Image {
     pub fn inspect(path: &Path, format: Format, allow_other_files: bool) -> Result<Image> {
-        let path = std::path::absolute(path).map_err(|error| CliError::io(path.display(), &error))?;
+        let path = std::path::absolute(path).map_err(|error| Failure::io(path.display(), &error))?;
         let mut image = Image { path, format, size: 0 };
         let mut command = Command::new("qemu-img");
         command.args(["info", "--output=json", "-f", format.qemu_driver()]).arg(&image.path);
@@ -96,7 +96,7 @@ impl Image {
         image.size = size.ok_or_else(|| image.rejected(&String::from_utf8_lossy(&output.stderr)))?;
         if let Some(other) = other_file(&info).filter(|_| !allow_other_files) {
             let message = format!("{} refers to the file {other:?}", image.path.display());
-            return Err(CliError::new(2421, exit::PRECONDITION, message)
+            return Err(Failure::new(ErrorCode::IMAGE_HAS_REFERENCES, message)
                 .cause("importing it would copy that file's contents into the volume")
                 .fix("if you trust the image, add --allow-backing-files; if it is raw, add --source-format raw"));
         }
@@ -118,7 +118,7 @@ impl Image {
 
     /// Starts a server for the image and connects to it.
     pub fn serve(&self) -> Result<(Server, Client)> {
-        let temp_error = |error| CliError::io(std::env::temp_dir().display(), &error);
+        let temp_error = |error| Failure::io(std::env::temp_dir().display(), &error);
         // Only this user can enter the directory, and it is removed as soon as the connection exists.
         let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
         let dir = tempfile::Builder::new().permissions(private).tempdir().map_err(temp_error)?;
@@ -152,12 +152,12 @@ impl Image {
         format!("{} as a {} image", self.path.display(), self.format.name())
     }
 
-    fn cannot_run(&self, program: &str, error: &io::Error) -> CliError {
+    fn cannot_run(&self, program: &str, error: &io::Error) -> Failure {
         unreadable(&self.description(), &format!("cannot run {program}: {error}"))
             .fix("install QEMU's tools (on Debian: apt-get install qemu-utils)")
     }
 
-    fn rejected(&self, messages: &str) -> CliError {
+    fn rejected(&self, messages: &str) -> Failure {
         unreadable(&self.description(), &messages.trim().replace('\n', "; "))
             .fix("stop any guest that uses the image, and check the image and --source-format")
     }

@@ -8,7 +8,7 @@ use crate::admin::LocalNode;
 use crate::commands::key::export_reminder;
 use crate::commands::volume::wait_for;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::output::{Output, exact_size};
 use api::v1;
 use client::control::{Rpc, request_id};
@@ -116,17 +116,17 @@ impl ImportImage {
 
     fn locate(&self) -> Result<Located> {
         let name = self.source_name();
-        let io_error = |error| CliError::io(&name, &error);
+        let io_error = |error| Failure::io(&name, &error);
         let require_raw = || match self.source_format {
             None | Some(Format::Raw) => Ok(()),
-            Some(format) => Err(CliError::usage(
+            Some(format) => Err(Failure::usage(
                 format!("cannot read a {} image from {name}", format.name()),
                 "save the image in a file, and import that",
             )),
         };
         if name.starts_with("nbd") && name.contains("://") {
             require_raw()?;
-            let invalid = |error: UriError| CliError::usage(error.to_string(), "correct the URI");
+            let invalid = |error: UriError| Failure::usage(error.to_string(), "correct the URI");
             return name.parse().map(Located::Nbd).map_err(invalid);
         }
         let is_stdin = self.source == Path::new("-");
@@ -137,12 +137,12 @@ impl ImportImage {
         let mut file = file.map_err(io_error)?;
         let kind = file.metadata().map_err(io_error)?.file_type();
         if kind.is_dir() {
-            return Err(CliError::usage(format!("{name} is a directory"), "give the path of an image"));
+            return Err(Failure::usage(format!("{name} is a directory"), "give the path of an image"));
         }
         if is_stdin || !(kind.is_file() || kind.is_block_device()) {
             require_raw()?;
             let missing =
-                || CliError::usage(format!("the length of {name} is unknown"), "give it with --size");
+                || Failure::usage(format!("the length of {name} is unknown"), "give it with --size");
             let size = self.size.ok_or_else(missing)?;
             return Ok(Located::Raw(Source { name, size, reader: Reader::Stream(file) }));
         }
@@ -158,7 +158,7 @@ impl ImportImage {
             ));
         }
         if self.source_format.is_none() && super::image_formats::has_container_extension(&self.source) {
-            return Err(CliError::usage(
+            return Err(Failure::usage(
                 format!("{name} has no known image format, but its name suggests that it is not a raw image"),
                 "unpack it first, or give its format with --source-format",
             ));
@@ -189,7 +189,7 @@ impl ImportImage {
         ))
     }
 
-    fn unreachable(&self, error: &impl ToString) -> CliError {
+    fn unreachable(&self, error: &impl ToString) -> Failure {
         unreadable(&self.source_name(), error).fix("check the URI, and that the server is running")
     }
 
@@ -197,7 +197,8 @@ impl ImportImage {
         let size = self.size.unwrap_or(source_size);
         if size < source_size {
             let message = format!("{} does not fit into {}", self.source_name(), exact_size(size));
-            return Err(CliError::new(2422, exit::USAGE, message)
+            return Err(Failure::new(ErrorCode::IMAGE_SIZE_MISMATCH, message)
+                .with_exit(exit::USAGE)
                 .cause(format!("its size is {}", exact_size(source_size)))
                 .fix("give a larger --size, or omit it"));
         }

@@ -12,7 +12,7 @@ use crate::change::Change;
 use crate::commands::key::export_reminder;
 use crate::commands::volume::wait_for;
 use crate::context::Context;
-use crate::error::{CliError, INTERRUPTED, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, count, exact_size, text_if};
 use crate::progress::Progress;
 use crate::values::SnapshotName;
@@ -34,8 +34,6 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 const ZERO_BYTES_MAX: u32 = 1 << 30;
 /// The number of bytes that are read at once to compare the head with the base snapshot.
 const COMPARE_BYTES: usize = 8 << 20;
-/// The error code with which metad refuses a snapshot that exceeds the volume's quota.
-const QUOTA_EXCEEDED: u32 = 1602;
 /// The time allowed for a closing session to end, such as that of a previous import.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// A session that is not reported as closing after this long is in use.
@@ -76,8 +74,9 @@ pub fn import(
 }
 
 /// Wraps the error that stopped an import after it had begun to write.
-fn import_failed(error: &CliError) -> CliError {
-    CliError::new(1945, error.exit, "the import failed")
+fn import_failed(error: &Failure) -> Failure {
+    Failure::new(ErrorCode::IMPORT_FAILED, "the import failed")
+        .with_exit(error.exit)
         .cause(&error.message)
         .cause(&error.cause)
         .fix(&error.fix)
@@ -142,7 +141,7 @@ impl Import<'_> {
             self.cluster.runtime.block_on(wait_for(&self.cluster.control, volume, "ready", CONTROL_TIMEOUT));
         let result = ready.and_then(|_| self.write_and_snapshot(self.cluster.connect(volume)?));
         let Err(error) = result else { return Ok(()) };
-        let error = if error.code == INTERRUPTED { error } else { import_failed(&error) };
+        let error = if error.code == ErrorCode::INTERRUPTED { error } else { import_failed(&error) };
         Err(self.cluster.delete_incomplete(volume, error))
     }
 
@@ -156,7 +155,7 @@ impl Import<'_> {
         interrupt::defer();
         self.write_and_snapshot(head).map_err(|error| {
             // Only an exceeded quota needs action first. Other failures are transient.
-            let first = text_if(error.code == QUOTA_EXCEEDED, format!("{}; then ", error.fix));
+            let first = text_if(error.code == ErrorCode::SNAPSHOT_QUOTA, format!("{}; then ", error.fix));
             import_failed(&error)
                 .cause(format!(
                     "volume {volume} may hold part of the stream, but {base} and older snapshots are intact"
@@ -165,9 +164,9 @@ impl Import<'_> {
         })
     }
 
-    fn mismatch(&self, cause: impl AsRef<str>) -> CliError {
+    fn mismatch(&self, cause: impl AsRef<str>) -> Failure {
         let message = format!("the incremental stream does not match volume {}", self.volume);
-        CliError::new(1944, exit::PRECONDITION, message).cause(cause)
+        Failure::new(ErrorCode::STREAM_MISMATCH, message).cause(cause)
     }
 
     /// Checks that the stream's base is the volume's newest snapshot and that the new snapshot can be

@@ -4,7 +4,7 @@
 //! such as a pipe, is first copied to an unlinked temporary file.
 
 use super::{Ranges, interrupt, parse_snapshot_id};
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use snapshot_stream::{Begin, Item, Reader, StreamError};
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
@@ -20,15 +20,15 @@ pub struct ValidatedStream {
     pub ranges: Ranges,
 }
 
-pub fn invalid_stream(error: &StreamError) -> CliError {
-    CliError::new(1941, exit::FAILURE, format!("invalid snapshot stream: {error}"))
+pub fn invalid_stream(error: &StreamError) -> Failure {
+    Failure::new(ErrorCode::INVALID_STREAM, format!("invalid snapshot stream: {error}"))
         .fix("export the snapshot again")
 }
 
 impl ValidatedStream {
     /// Reads and validates the stream at `path`, or on stdin if that is `-`.
     pub fn open(path: &Path) -> Result<ValidatedStream> {
-        let io_error = |error| CliError::io(path.display(), &error);
+        let io_error = |error| Failure::io(path.display(), &error);
         let file = if path == Path::new("-") {
             spool(&mut std::io::stdin().lock())?
         } else {
@@ -61,7 +61,7 @@ impl ValidatedStream {
 }
 
 fn read_items(mut file: &File, mut handle: impl FnMut(Item) -> Result<()>) -> Result<()> {
-    let io_error = |error| CliError::io("the stream", &error);
+    let io_error = |error| Failure::io("the stream", &error);
     file.seek(SeekFrom::Start(0)).map_err(io_error)?;
     let mut reader = Reader::new();
     let mut buffer = vec![0; BUFFER_BYTES];
@@ -80,7 +80,7 @@ fn read_items(mut file: &File, mut handle: impl FnMut(Item) -> Result<()>) -> Re
 
 /// Copies `input` to a temporary file that has no name, so that it disappears when this process exits.
 fn spool(input: &mut dyn Read) -> Result<File> {
-    let io_error = |error| CliError::io(std::env::temp_dir().display(), &error);
+    let io_error = |error| Failure::io(std::env::temp_dir().display(), &error);
     let mut file = tempfile::tempfile().map_err(io_error)?;
     std::io::copy(input, &mut file).map_err(io_error)?;
     Ok(file)
@@ -134,12 +134,12 @@ mod tests {
             .unwrap();
         assert_eq!((count, stream.header.to.id.as_str()), (5, "00000000000000000000000000000002"));
         for len in 0..bytes.len() {
-            assert_eq!(open(&bytes[..len]).err().unwrap().code, 1941);
+            assert_eq!(open(&bytes[..len]).err().unwrap().code, ErrorCode::INVALID_STREAM);
         }
         for offset in 0..bytes.len() {
             let mut flipped = bytes.clone();
             flipped[offset] ^= 1;
-            assert_eq!(open(&flipped).err().unwrap().code, 1941, "byte {offset}");
+            assert_eq!(open(&flipped).err().unwrap().code, ErrorCode::INVALID_STREAM, "byte {offset}");
         }
     }
 

@@ -4,7 +4,7 @@
 //! The command polls that flag with [`check`] and fails in the normal way, which lets it clean up.
 
 use crate::commands::runtime;
-use crate::error::{CliError, Result, exit};
+use crate::error::{Failure, Result, exit};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -16,7 +16,7 @@ pub fn install() -> Result<()> {
     let runtime = runtime()?;
     let listen = |kind| {
         let _guard = runtime.enter();
-        signal(kind).map_err(|error| CliError::io("signal handling", &error))
+        signal(kind).map_err(|error| Failure::io("signal handling", &error))
     };
     let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
     let mut hangup = (!ignores_hangup()).then(|| listen(SignalKind::hangup())).transpose()?;
@@ -29,7 +29,7 @@ pub fn install() -> Result<()> {
             }
         });
         if !DEFERRING.load(Ordering::SeqCst) {
-            eprintln!("{}", CliError::interrupted());
+            eprintln!("{}", Failure::interrupted());
             std::process::exit(exit::INTERRUPTED.into());
         }
         // Tokio never uninstalls a handler, so further signals are ignored while the command cleans up.
@@ -52,5 +52,5 @@ pub fn defer() {
 
 /// Fails if a deferred signal has arrived.
 pub fn check() -> Result<()> {
-    if SIGNALLED.load(Ordering::SeqCst) { Err(CliError::interrupted()) } else { Ok(()) }
+    if SIGNALLED.load(Ordering::SeqCst) { Err(Failure::interrupted()) } else { Ok(()) }
 }

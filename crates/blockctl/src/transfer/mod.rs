@@ -26,10 +26,10 @@ pub use image_export::ExportImage;
 pub use image_import::ImportImage;
 pub use import::import;
 
-use crate::admin::LocalNode;
+use crate::admin::{self, LocalNode};
 use crate::commands::{runtime, volume};
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::output::{Output, table};
 use crate::values::SnapshotName;
 use api::v1;
@@ -70,8 +70,12 @@ impl Cluster {
     fn local(context: &Context, local: &LocalNode) -> Result<Cluster> {
         let runtime = runtime()?;
         let mut blockd = BlockdAdminClient::new(runtime.block_on(local.connect(context))?);
-        let socket =
-            runtime.block_on(blockd.status(v1::BlockdStatusRequest {}))?.into_inner().nbd_socket.into();
+        let socket = runtime
+            .block_on(blockd.status(v1::BlockdStatusRequest {}))
+            .map_err(admin::failure)?
+            .into_inner()
+            .nbd_socket
+            .into();
         Ok(Cluster { runtime, control: context.control()?.with_timeout(CONTROL_TIMEOUT), socket })
     }
 
@@ -86,9 +90,9 @@ impl Cluster {
             self.call(v1::ShowSnapshotRequest { name: Some(name.to_api()) }, Rpc::show_snapshot)?;
         if !snapshot.sealed {
             let message = format!("snapshot {name} is still being created");
-            return Err(
-                CliError::new(1942, exit::STATE, message).fix("run the command again in a few seconds")
-            );
+            return Err(Failure::new(ErrorCode::NOT_EXPORTABLE, message)
+                .with_exit(exit::STATE)
+                .fix("run the command again in a few seconds"));
         }
         Ok(snapshot)
     }
@@ -121,9 +125,8 @@ impl Cluster {
             (Uri::unix(&self.socket, export), format!("{}{base}", nbd::wire::changed::PREFIX));
         let client = Client::with_context(&uri, Settings::default(), &context).map_err(nbd_error(export))?;
         if client.negotiated().context.is_none() {
-            return Err(CliError::new(
-                1942,
-                exit::CONFLICT,
+            return Err(Failure::new(
+                ErrorCode::NOT_EXPORTABLE,
                 format!("cannot compare {export} with snapshot {base}"),
             )
             .cause("that snapshot is not older, is separated by a rollback, or was deleted")
@@ -138,14 +141,14 @@ impl Cluster {
             let name = SnapshotName::of(snapshot);
             if self.snapshot(&name)?.id != snapshot.id {
                 let message = format!("snapshot {name} was deleted and recreated during the command");
-                return Err(CliError::new(1942, exit::CONFLICT, message).fix("run the command again"));
+                return Err(Failure::new(ErrorCode::NOT_EXPORTABLE, message).fix("run the command again"));
             }
         }
         Ok(())
     }
 
     /// Deletes the volume that a failed import has created, and adds the outcome to the import's `error`.
-    fn delete_incomplete(&self, volume: &str, error: CliError) -> CliError {
+    fn delete_incomplete(&self, volume: &str, error: Failure) -> Failure {
         let request = v1::DeleteVolumeRequest {
             name: volume.into(),
             force: "its import failed".into(),
@@ -163,21 +166,21 @@ impl Cluster {
     }
 
     /// Replaces an NBD error with a more precise one if one of `snapshots` has been deleted.
-    fn diagnose(&self, snapshots: &[&v1::Snapshot], error: CliError) -> CliError {
+    fn diagnose(&self, snapshots: &[&v1::Snapshot], error: Failure) -> Failure {
         self.check_unchanged(snapshots).err().unwrap_or(error)
     }
 }
 
 /// Returns a function for `map_err` that converts an NBD error on `export`.
-fn nbd_error(export: &str) -> impl Fn(Error) -> CliError + Copy {
+fn nbd_error(export: &str) -> impl Fn(Error) -> Failure + Copy {
     move |error| {
-        CliError::new(1943, exit::FAILURE, format!("cannot access {export} over NBD: {error}"))
+        Failure::new(ErrorCode::NBD_FAILED, format!("cannot access {export} over NBD: {error}"))
             .fix("check the --nbd socket, and blockctl cluster status")
     }
 }
 
 /// Like [`nbd_error`], for the commands that have no `--nbd` option.
-fn local_nbd_error(export: &str) -> impl Fn(Error) -> CliError + Copy {
+fn local_nbd_error(export: &str) -> impl Fn(Error) -> Failure + Copy {
     move |error| nbd_error(export)(error).fix("check blockctl cluster status, and run the command again")
 }
 
@@ -187,14 +190,16 @@ fn running_node(cluster: &DevCluster) -> Result<PathBuf> {
     let mut sockets = nodes.map(|node| cluster.nbd_socket(node.number));
     sockets.find(|socket| UnixStream::connect(socket).is_ok()).ok_or_else(|| {
         let message = "no node of the development cluster accepts NBD connections";
-        CliError::new(1943, exit::UNREACHABLE, message).fix("blockctl dev start all")
+        Failure::new(ErrorCode::NBD_FAILED, message)
+            .with_exit(exit::UNREACHABLE)
+            .fix("blockctl dev start all")
     })
 }
 
 /// Checks that `older` precedes `newer` on the same branch of the same volume.
 fn check_comparable(older: &v1::Snapshot, newer: &v1::Snapshot) -> Result<()> {
     let (from, to) = (SnapshotName::of(older), SnapshotName::of(newer));
-    let error = CliError::new(1942, exit::CONFLICT, format!("cannot compare {from} with {to}"));
+    let error = Failure::new(ErrorCode::NOT_EXPORTABLE, format!("cannot compare {from} with {to}"));
     if from.volume != to.volume {
         Err(error.cause("they belong to different volumes").fix("give two snapshots of the same volume"))
     } else if older.branch != newer.branch {

@@ -9,13 +9,14 @@ use crate::export::{Exports, Handle};
 use crate::ring::Ring;
 use crate::shard::Tag;
 use api::v1::blockd_devices_server::BlockdDevices;
-use api::v1::{self, ErrorDetail};
+use api::v1::{self};
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse};
+use proto::error::{ErrorCode, Failure};
 use proto::exit;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 /// The kernel's `UBLK_MAX_QUEUE_DEPTH`.
 const UBLK_DEPTH_MAX: u16 = 1 << 12;
@@ -30,11 +31,9 @@ pub(super) struct Devices {
     pub nbd_socket: String,
 }
 
-/// Builds a structured error. The codes are explained in `docs/reference/errors.md`.
-pub(super) fn error(code: u32, exit_code: u8, message: String, fix: impl Into<String>) -> Status {
-    let detail =
-        ErrorDetail { code, message, fix: fix.into(), exit_code: exit_code.into(), ..Default::default() };
-    api::error::status(Code::FailedPrecondition, &detail)
+/// Builds a refusal that has no separate cause.
+pub(super) fn error(code: ErrorCode, message: String, fix: impl Into<String>) -> Status {
+    api::error::refusal(Failure::new(code, message).fix(fix))
 }
 
 /// Waits for the response of a shard.
@@ -69,11 +68,11 @@ impl Devices {
             MetaResponse::Volumes(_)
             | MetaResponse::Refused(MetaRefusal::NoSuchVolume | MetaRefusal::NoSuchSnapshot) => {
                 let message = format!("{kind} {name} does not exist");
-                Err(error(1007, exit::NOT_FOUND, message, format!("blockctl {kind} list")))
+                Err(error(ErrorCode::NOT_FOUND, message, format!("blockctl {kind} list")))
             }
             _ => {
                 let message = format!("cannot look up {kind} {name}: blockd cannot reach a metad leader");
-                Err(error(1900, exit::UNREACHABLE, message, "blockctl cluster status"))
+                Err(error(ErrorCode::NO_LEADER, message, "blockctl cluster status"))
             }
         }
     }
@@ -82,7 +81,7 @@ impl Devices {
 /// Converts the refusal of a mapping, whose first sentence is the problem and whose rest is the remedy.
 fn refusal(text: &str) -> Status {
     let (message, fix) = text.split_once(". ").unwrap_or((text, "run the command again"));
-    error(2400, exit::STATE, message.into(), fix)
+    error(ErrorCode::DEVICE_NOT_OPENED, message.into(), fix)
 }
 
 #[tonic::async_trait]
@@ -95,7 +94,7 @@ impl BlockdDevices for Devices {
         let v1::AttachVhostUserRequest { volume, serial, read_only } = request.into_inner();
         if serial.len() > virtio::SERIAL_MAX || !serial.bytes().all(|byte| byte.is_ascii_graphic()) {
             let fix = "use at most 20 printable ASCII characters, without spaces";
-            return Err(error(1920, exit::USAGE, format!("invalid serial number {serial:?}"), fix));
+            return Err(error(ErrorCode::USAGE, format!("invalid serial number {serial:?}"), fix));
         }
         self.check_exists(&volume).await?;
         let read_only = read_only || volume.contains('@');
@@ -161,7 +160,11 @@ impl BlockdDevices for Devices {
         let depth = depth.ok_or_else(|| Status::invalid_argument("the queue depth is out of range"))?;
         from_shard(self.mappings.serve_ublk(id, index, depth)).await?.map_err(|cause| {
             let message = format!("blockd cannot serve /dev/ublkc{index}: {cause}");
-            error(2410, exit::for_io(&cause), message, "map the volume with --method nbd")
+            api::error::refusal(
+                Failure::new(ErrorCode::UBLK_FAILED, message)
+                    .with_exit(exit::for_io(&cause))
+                    .fix("map the volume with --method nbd"),
+            )
         })?;
         Ok(Response::new(v1::ServeUblkResponse {}))
     }

@@ -8,10 +8,11 @@ use super::metad_client::CallError;
 use crate::config::Config;
 use crate::state_dir::StateDir;
 use anyhow::{Context, bail};
-use api::enroll::{CREDENTIAL_FILE, KEY_FILE, RENEW_INTERVAL, UNREACHABLE};
+use api::enroll::{CREDENTIAL_FILE, KEY_FILE, RENEW_INTERVAL};
 use api::v1::{Certificates, EnrollRequest, RegisterRequest, RenewRequest};
 use pki::{Credential, Key, Tls, Token};
 use platform::OptionalPort;
+use proto::ErrorCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -74,7 +75,9 @@ async fn attempt(
         Ok(enrolled) => enrolled,
         Err(status) => {
             return Ok(match api::error::detail(&status) {
-                Some(d) if d.code == UNREACHABLE => Attempt::Retry(format!("{}: {}", d.message, d.cause)),
+                Some(d) if d.error_code() == ErrorCode::JOIN_UNREACHABLE => {
+                    Attempt::Retry(format!("{}: {}", d.message, d.cause))
+                }
                 Some(d) => Attempt::Refused(format!("{}\ncause: {}\nfix: {}", d.message, d.cause, d.fix)),
                 None => Attempt::Refused(status.message().into()),
             });

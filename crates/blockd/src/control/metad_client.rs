@@ -13,6 +13,7 @@ use api::v1::{
     DriveIds, ErrorDetail, NodeRequest, RegisterRequest, RegisterResponse, WatchEvent, WatchRequest,
 };
 use pki::{Fingerprint, Tls};
+use proto::ErrorCode;
 use proto::control::{MetaRequest, MetaResponse};
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -214,7 +215,7 @@ impl MetadClient {
         let detail = api::error::detail(status);
         let leader = detail.as_ref().and_then(|d| d.leader.clone());
         if let Some(ErrorDetail { message, cause, fix, .. }) =
-            detail.filter(|d| d.code != api::error::NOT_LEADER && d.leader.is_none())
+            detail.filter(|d| d.error_code() != ErrorCode::NOT_LEADER && d.leader.is_none())
         {
             return Err(CallError::Refused { message, cause, fix });
         }

@@ -3,76 +3,63 @@
 use super::mount::MountError;
 use crate::device::DeviceError;
 use crate::tools::format::{FormatError, SuperblockError};
-use api::v1::ErrorDetail;
-use proto::exit;
+use proto::ErrorCode;
 use std::io;
 use store::event::Failure;
-use tonic::{Code, Status};
+use tonic::Status;
 
-/// Returns the error code (see `docs/reference/errors.md`) and blockctl's exit code.
-fn error_codes(error: &MountError) -> (u32, u8) {
-    const IN_USE: (u32, u8) = (1970, exit::CONFLICT);
-    const OCCUPIED: (u32, u8) = (1971, exit::PRECONDITION);
-    const UNUSABLE: (u32, u8) = (1972, exit::PRECONDITION);
-    const BROKEN: (u32, u8) = (1973, exit::FAILURE);
+fn error_code(error: &MountError) -> ErrorCode {
     let of_io = |e: &io::Error| match e.kind() {
-        io::ErrorKind::NotFound => (1974, exit::NOT_FOUND),
-        io::ErrorKind::PermissionDenied => (1912, exit::PERMISSION),
-        _ => BROKEN,
+        io::ErrorKind::NotFound => ErrorCode::DRIVE_NOT_FOUND,
+        io::ErrorKind::PermissionDenied => ErrorCode::PERMISSION_DENIED,
+        _ => ErrorCode::DRIVE_IO_ERROR,
     };
     let of_device = |e: &DeviceError| match e {
         DeviceError::Io { source, .. } => of_io(source),
-        DeviceError::AlreadyClaimed { .. } | DeviceError::InUse { .. } => IN_USE,
-        DeviceError::UnsupportedType(_) | DeviceError::NoDirectIo(_) => UNUSABLE,
+        DeviceError::AlreadyClaimed { .. } | DeviceError::InUse { .. } => ErrorCode::DRIVE_IN_USE,
+        DeviceError::UnsupportedType(_) | DeviceError::NoDirectIo(_) => ErrorCode::DRIVE_UNUSABLE,
     };
-    let of_failure = |e: &Failure| if e.is_device_fault() { BROKEN } else { UNUSABLE };
+    let of_failure =
+        |e: &Failure| if e.is_device_fault() { ErrorCode::DRIVE_IO_ERROR } else { ErrorCode::DRIVE_UNUSABLE };
     match error {
         MountError::Device(e) | MountError::Format(FormatError::Device(e)) => of_device(e),
         MountError::Io { source, .. }
         | MountError::Format(FormatError::Io { source, .. })
         | MountError::Superblock(SuperblockError::Io { source, .. }) => of_io(source),
-        MountError::Format(FormatError::NoSize { .. }) => (1974, exit::NOT_FOUND),
-        MountError::Format(FormatError::Occupied { .. }) => OCCUPIED,
+        MountError::Format(FormatError::NoSize { .. }) => ErrorCode::DRIVE_NOT_FOUND,
+        MountError::Format(FormatError::Occupied { .. }) => ErrorCode::DRIVE_NOT_EMPTY,
         MountError::Format(FormatError::Layout { .. })
-        | MountError::Superblock(SuperblockError::Truncated { .. }) => UNUSABLE,
+        | MountError::Superblock(SuperblockError::Truncated { .. }) => ErrorCode::DRIVE_UNUSABLE,
         MountError::Superblock(SuperblockError::Bad { source, .. })
         | MountError::Failed { source, .. }
         | MountError::SliceFailed { source, .. } => of_failure(source),
-        MountError::SlicesUnsupported(_) => (2910, exit::PRECONDITION),
-        MountError::Format(FormatError::TooManySlices { .. }) => (2911, exit::PRECONDITION),
+        MountError::SlicesUnsupported(_) => ErrorCode::SLICES_UNAVAILABLE,
+        MountError::Format(FormatError::TooManySlices { .. }) => ErrorCode::TOO_MANY_SLICES,
         MountError::Superblock(SuperblockError::NotFirstSlice { .. } | SuperblockError::BadSlice { .. }) => {
-            (2912, exit::PRECONDITION)
+            ErrorCode::SLICE_MISSING
         }
-        MountError::Renamed { .. } => (1974, exit::NOT_FOUND),
-        MountError::Slow { .. } => (1909, exit::UNKNOWN_OUTCOME),
-        MountError::Stopping(_) => (1908, exit::UNREACHABLE),
-        MountError::Removed(_) => (1110, exit::CONFLICT),
-        MountError::State(_) => (1930, exit::FAILURE),
+        MountError::Renamed { .. } => ErrorCode::DRIVE_NOT_FOUND,
+        MountError::Slow { .. } => ErrorCode::TIMEOUT,
+        MountError::Stopping(_) => ErrorCode::BLOCKD_UNREACHABLE,
+        MountError::Removed(_) => ErrorCode::DRIVE_REMOVED,
+        MountError::State(_) => ErrorCode::OS_ERROR,
     }
 }
 
 /// Builds the gRPC status for `error`. The first sentence of its text becomes the message and the rest the
 /// remedy.
 pub fn refusal(error: &MountError) -> Status {
-    let (code, exit_code) = error_codes(error);
+    let code = error_code(error);
     let text = error.to_string();
     let default_fix = match code {
-        1974 => "check the path",
-        1912 => "give the user that runs blockd read and write access to it",
-        1970 | 1972 => "choose another block device or file",
+        ErrorCode::DRIVE_NOT_FOUND => "check the path",
+        ErrorCode::PERMISSION_DENIED => "give the user that runs blockd read and write access to it",
+        ErrorCode::DRIVE_IN_USE | ErrorCode::DRIVE_UNUSABLE => "choose another block device or file",
         _ => "see blockd's log for details",
     };
     let (message, fix) = text.split_once(". ").unwrap_or((&text, default_fix));
     let fix = fix.strip_prefix("Remedy: ").unwrap_or(fix);
-    let detail = ErrorDetail {
-        code,
-        message: message.into(),
-        cause: String::new(),
-        fix: fix.into(),
-        leader: None,
-        exit_code: exit_code.into(),
-    };
-    api::error::status(Code::FailedPrecondition, &detail)
+    api::error::refusal(proto::error::Failure::new(code, message).fix(fix))
 }
 
 #[cfg(test)]
@@ -91,21 +78,21 @@ mod tests {
         let cases = [
             (
                 MountError::from(occupied),
-                1971,
+                ErrorCode::DRIVE_NOT_EMPTY,
                 8,
                 "Nothing was changed. To overwrite it: blockctl drive add --force=REASON",
             ),
-            (not_found.into(), 1974, 3, "check the path"),
+            (not_found.into(), ErrorCode::DRIVE_NOT_FOUND, 3, "check the path"),
             (
                 DeviceError::InUse { path: path(), waited: Duration::ZERO }.into(),
-                1970,
+                ErrorCode::DRIVE_IN_USE,
                 4,
                 "stop the process that uses it (see lsof and lsblk), or choose another drive",
             ),
         ];
         for (error, code, exit, fix) in cases {
             let detail = api::error::detail(&refusal(&error)).unwrap();
-            assert_eq!((detail.code, detail.exit_code, &*detail.fix), (code, exit, fix));
+            assert_eq!((detail.error_code(), detail.exit_code, &*detail.fix), (code, exit, fix));
             assert!(detail.message.starts_with("/dev/x: "), "{}", detail.message);
         }
     }

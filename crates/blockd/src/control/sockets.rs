@@ -8,7 +8,7 @@ use crate::export::vhost_user::{self, Options, State};
 use crate::net::listener;
 use crate::shard::group::Group;
 use api::v1::VhostUserExport;
-use proto::exit;
+use proto::ErrorCode;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::Shutdown;
@@ -110,7 +110,7 @@ impl Sockets {
         let text: String = options.map(line).collect();
         self.member.update_state_dir(move |state| state.write(FILE, &text)).await.map_err(|cause| {
             let fix = "make sure that blockd's state directory is writable and has free space";
-            error(1930, exit::FAILURE, format!("cannot record the vhost-user sockets in {cause}"), fix)
+            error(ErrorCode::OS_ERROR, format!("cannot record the vhost-user sockets in {cause}"), fix)
         })
     }
 
@@ -125,8 +125,7 @@ impl Sockets {
         if existing.is_some_and(|socket| socket.options != options) {
             let message = format!("volume {volume} already has a vhost-user socket with other options");
             return Err(error(
-                2411,
-                exit::CONFLICT,
+                ErrorCode::SOCKET_EXISTS,
                 message,
                 format!("first run blockctl volume detach {volume}"),
             ));
@@ -145,7 +144,7 @@ impl Sockets {
             result.map_err(|_| {
                 let fix =
                     format!("correct that and run the command again, or run blockctl volume detach {volume}");
-                error(1930, exit::FAILURE, format!("cannot create the socket {cause}"), fix)
+                error(ErrorCode::OS_ERROR, format!("cannot create the socket {cause}"), fix)
             })?;
         }
         Ok(self.describe(&all[&volume], &self.states().await?))
@@ -156,12 +155,12 @@ impl Sockets {
         let mut all = self.by_volume.lock().await;
         let Some(socket) = all.get(&volume) else {
             let message = format!("volume {volume} has no vhost-user socket on this node");
-            return Err(error(1007, exit::NOT_FOUND, message, "blockctl volume attach --list"));
+            return Err(error(ErrorCode::NOT_FOUND, message, "blockctl volume attach --list"));
         };
         if !force && !becomes_idle(&socket.activity).await {
             let message = format!("a hypervisor is connected to the vhost-user socket of volume {volume}");
             let fix = "stop the guest or remove its disk; with --force, the guest's requests hang instead";
-            return Err(error(2412, exit::STATE, message, fix));
+            return Err(error(ErrorCode::SOCKET_IN_USE, message, fix));
         }
         if is_dry_run {
             return Err(api::dry_run::passed());

@@ -7,7 +7,7 @@ use backup::{
     BackupWork, Catalog, CatalogEntry, DrillResult, DrillWork, Policy, PolicyStatus, Record,
     RepositoryConfig, RestoreWork, Stored, Task, TaskId, TaskState, Work, volume_record_name,
 };
-use proto::exit;
+use proto::error::{ErrorCode, Failure};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 
@@ -158,7 +158,9 @@ impl Cluster {
     pub async fn delete_backup_policy(&self, name: &str) -> Result<()> {
         if records::get::<Policy>(&self.control, name).await?.is_none() {
             let message = format!("backup policy {name} does not exist");
-            return Err(refusal(2834, exit::NOT_FOUND, message, "blockctl backup policy list").into());
+            return Err(
+                refusal(ErrorCode::UNKNOWN_BACKUP_POLICY, message, "blockctl backup policy list").into()
+            );
         }
         let commit = Commit::new().delete::<Policy>(name).delete::<PolicyStatus>(name);
         let commit = commit.event("BackupPolicyDeleted", &format!("Deleted backup policy {name}"));
@@ -190,22 +192,13 @@ impl Cluster {
     ///
     /// Returns [`Error::TaskFailed`] if the task fails, is cancelled, or has been forgotten.
     pub async fn wait_for_task(&self, id: TaskId) -> Result<Task> {
-        let own = |exit, message: &str| backup::Failure {
-            code: 2832,
-            exit,
-            message: message.into(),
-            ..Default::default()
-        };
         let failure = match records::follow(&self.control, id, |_| true).await? {
             Some(task) if task.state == TaskState::Done => return Ok(task),
             Some(Task { state: TaskState::Failed, failure: Some(failure), .. }) => failure,
-            Some(_) => own(exit::FAILURE, "it was cancelled"),
-            None => backup::Failure { code: 2833, ..own(exit::NOT_FOUND, "it does not exist") },
+            Some(_) => Failure::new(ErrorCode::TASK_INTERRUPTED, "it was cancelled"),
+            None => Failure::new(ErrorCode::UNKNOWN_TASK, "it does not exist"),
         };
-        let backup::Failure { code, exit, message, cause, fix } = failure;
-        let detail =
-            crate::v1::ErrorDetail { code, message, cause, fix, leader: None, exit_code: exit.into() };
-        Err(Error::TaskFailed { task: id, detail: Box::new(detail) })
+        Err(Error::TaskFailed { task: id, detail: Box::new(failure.into()) })
     }
 
     /// Starts a task and waits for its end.

@@ -10,7 +10,7 @@ use crate::v1;
 use backup::health::TierUsage;
 use backup::tiers::{AgeReset, ColdState, Rule, Tier, TierConfig, TierWork};
 use backup::{RepositoryConfig, Task, Work};
-use proto::exit;
+use proto::ErrorCode;
 use std::collections::BTreeMap;
 
 impl Cluster {
@@ -93,7 +93,7 @@ impl Cluster {
         let (current, bytes) = inventory.placement(&volume);
         let refuse = |cause| {
             let message = format!("cannot move volume {name}: {cause}");
-            refusal(2854, exit::PRECONDITION, message, "blockctl tier list")
+            refusal(ErrorCode::TIER_UNAVAILABLE, message, "blockctl tier list")
         };
         let config = match inventory.config(tier).filter(|_| current == Some(tier)) {
             Some(config) => config,
@@ -165,7 +165,7 @@ impl Cluster {
     pub async fn delete_lifecycle_rule(&self, name: &str) -> Result<()> {
         if records::get::<Rule>(&self.control, name).await?.is_none() {
             let message = format!("lifecycle rule {name} does not exist");
-            return Err(refusal(2853, exit::NOT_FOUND, message, "blockctl lifecycle rule list").into());
+            return Err(refusal(ErrorCode::NOT_FOUND, message, "blockctl lifecycle rule list").into());
         }
         let commit = Commit::new()
             .delete::<Rule>(name)

@@ -36,8 +36,8 @@ pub use repository::{Catalog, CatalogEntry, RepositoryConfig, RepositorySecret, 
 pub use schedule::{Retention, Schedule};
 pub use status::{ChunkCacheStats, DaemonStatus, DrillResult, Incident, VolumeStatus, volume_record_name};
 pub use task::{
-    BackupWork, DrillWork, Failure, PruneWork, RestoreWork, Task, TaskCounter, TaskId, TaskState, VerifyWork,
-    Work, volume_lock,
+    BackupWork, DrillWork, PruneWork, RestoreWork, Task, TaskCounter, TaskId, TaskState, VerifyWork, Work,
+    volume_lock,
 };
 
 /// The prefix of the records that only administrators can read.

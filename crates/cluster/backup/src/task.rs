@@ -5,6 +5,7 @@
 
 use crate::tiers::TierWork;
 use crate::{Hooks, Record, Retention};
+use proto::error::Failure;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -258,30 +259,6 @@ impl TaskState {
     #[must_use]
     pub fn has_ended(self) -> bool {
         !matches!(self, TaskState::Queued | TaskState::Running)
-    }
-}
-
-/// An error, in the form in which `blockctl` shows it.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Failure {
-    /// The code in `docs/reference/errors.md`.
-    pub code: u32,
-    /// The exit code, from [`proto::exit`].
-    pub exit: u8,
-    /// What failed.
-    pub message: String,
-    /// Why it failed. May be empty.
-    pub cause: String,
-    /// What to do next. May be empty.
-    pub fix: String,
-}
-
-impl fmt::Display for Failure {
-    /// Writes the message and the cause.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let separator = if self.cause.is_empty() { "" } else { ": " };
-        write!(f, "{}{separator}{}", self.message, self.cause)
     }
 }
 

@@ -4,26 +4,48 @@ use super::parameters::Properties;
 use crate::{Result, names};
 use api::v1 as meta;
 use client::control::{Control, ControlError, Rpc, request_id};
+use proto::ErrorCode;
 use std::sync::Arc;
 use tonic::{Code, Status};
 
 /// The longest time for which metad holds a `WaitVolume` request.
 const WAIT_MS: u32 = 1000;
 
-/// Translates an error of metad. `docs/reference/errors.md` explains the numbers.
+/// Translates an error of metad.
 fn status(error: ControlError) -> Status {
     let ControlError::Refused(detail) = error else { return Status::unavailable(error.to_string()) };
-    let code = match detail.code {
-        1007 => Code::NotFound,
-        1008 => Code::AlreadyExists,
-        1006 | 1209 | 1210 | 1410 | 1411 | 2700..=2702 => Code::InvalidArgument,
-        1201 | 1501 | 2704 => Code::OutOfRange,
-        1207 | 1409 | 1602 | 2705..=2707 => Code::ResourceExhausted,
+    let code = match detail.error_code() {
+        ErrorCode::NOT_FOUND => Code::NotFound,
+        ErrorCode::NAME_IN_USE => Code::AlreadyExists,
+        ErrorCode::INVALID_NAME
+        | ErrorCode::INVALID_COPIES
+        | ErrorCode::INVALID_MIN_IN_SYNC
+        | ErrorCode::INVALID_GROUP
+        | ErrorCode::INVALID_LABEL
+        | ErrorCode::UNKNOWN_PROPERTY
+        | ErrorCode::INVALID_PROPERTY
+        | ErrorCode::FIXED_PROPERTY => Code::InvalidArgument,
+        ErrorCode::INVALID_SIZE | ErrorCode::CLONE_TOO_SMALL | ErrorCode::VOLUME_TOO_LARGE => {
+            Code::OutOfRange
+        }
+        ErrorCode::TOO_FEW_NODES
+        | ErrorCode::TOO_MANY_SNAPSHOTS
+        | ErrorCode::SNAPSHOT_QUOTA
+        | ErrorCode::PROJECT_QUOTA
+        | ErrorCode::OVERCOMMITTED
+        | ErrorCode::SNAPSHOT_LIMIT => Code::ResourceExhausted,
         // These pass within seconds.
-        1204 | 1206 | 1208 | 1401..=1405 => Code::Aborted,
-        1001 | 1701 => Code::Unavailable,
-        2100 | 2102 => Code::Unauthenticated,
-        2101 => Code::PermissionDenied,
+        ErrorCode::VOLUME_NOT_READY
+        | ErrorCode::VOLUME_CHANGED
+        | ErrorCode::PLACEMENT_OUTDATED
+        | ErrorCode::SNAPSHOT_BUSY
+        | ErrorCode::SNAPSHOT_ABORTED
+        | ErrorCode::GROUP_NOT_READY
+        | ErrorCode::SNAPSHOT_NOT_READY
+        | ErrorCode::SNAPSHOT_CHANGED => Code::Aborted,
+        ErrorCode::NO_CLUSTER | ErrorCode::VOLUME_FROZEN => Code::Unavailable,
+        ErrorCode::CERTIFICATE_REQUIRED | ErrorCode::CERTIFICATE_REVOKED => Code::Unauthenticated,
+        ErrorCode::FORBIDDEN => Code::PermissionDenied,
         _ => Code::FailedPrecondition,
     };
     let parts = [&detail.message, &detail.cause, &detail.fix].map(String::as_str);

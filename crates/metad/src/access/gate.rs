@@ -17,7 +17,7 @@ use axum::response::Response;
 use meta::access::AccessRefusal;
 use meta::{AdminRequest, Caller};
 use pki::{Certificate, Subject};
-use proto::{NodeId, exit};
+use proto::{ErrorCode, NodeId};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use tenancy::roles::Principal;
@@ -80,7 +80,7 @@ impl Origin {
         if let Some(name) = account.strip_prefix(TOKEN_PREFIX) {
             let token = roster.web.tokens.get(name).filter(|token| token.is_current(platform::wall_ms()));
             let text = ["the token is not valid", "it is unknown, revoked or expired", "blockctl token list"];
-            let token = token.ok_or_else(|| refuse(2102, exit::PERMISSION, text))?;
+            let token = token.ok_or_else(|| refuse(ErrorCode::CERTIFICATE_REVOKED, text))?;
             self.caller.principal = Principal::Holder(token.rights.clone());
         }
         Ok(())
@@ -134,7 +134,15 @@ impl Origin {
 /// Returns whether a call has failed because of the caller's join token, certificate or role.
 fn is_denial(status: &Status) -> bool {
     status.code() == tonic::Code::Unimplemented
-        || api::error::detail(status).is_some_and(|detail| matches!(detail.code, 1003 | 2100..=2102))
+        || api::error::detail(status).is_some_and(|detail| {
+            matches!(
+                detail.error_code(),
+                ErrorCode::INVALID_JOIN_TOKEN
+                    | ErrorCode::CERTIFICATE_REQUIRED
+                    | ErrorCode::FORBIDDEN
+                    | ErrorCode::CERTIFICATE_REVOKED
+            )
+        })
 }
 
 /// Returns the caller of the current request, which makes `request` of the leader.
@@ -192,15 +200,17 @@ fn forwarded_address(request: &Request) -> String {
 
 fn anonymous() -> Status {
     let fix = "run blockctl on a host of the cluster, or use the files of `blockctl user create`";
-    refuse(2100, exit::PERMISSION, ["a client certificate is required", "the client has presented none", fix])
+    refuse(
+        ErrorCode::CERTIFICATE_REQUIRED,
+        ["a client certificate is required", "the client has presented none", fix],
+    )
 }
 
 /// Builds the refusal for a client whose kind of certificate does not permit `action`.
 pub fn forbidden(subject: &impl std::fmt::Display, action: &str) -> Status {
     let fix = "to administer the cluster, use the certificate of a user with the role admin";
     refuse(
-        2101,
-        exit::PERMISSION,
+        ErrorCode::FORBIDDEN,
         [&format!("{subject} may not {action}"), "its certificate does not permit this", fix],
     )
 }
@@ -223,7 +233,7 @@ fn revoked(subject: &Subject, roster: &Roster) -> Status {
             [&message, "the user was deleted or has a newer certificate", "blockctl user create --replace"]
         }
     };
-    refuse(2102, exit::PERMISSION, text)
+    refuse(ErrorCode::CERTIFICATE_REVOKED, text)
 }
 
 /// Returns the rights of a certificate's holder. The caller must also check its standing.

@@ -14,7 +14,7 @@ use meta::access::{AccessOp, Applicant, Enrolled, RotationStep, User};
 use meta::{AdminRefusal, AdminRequest, AdminResponse};
 use pki::{Authority, Certificate, Secret, Subject, Token};
 use platform::wall_ms;
-use proto::{ClusterId, NodeId, ProcessNumber};
+use proto::{ClusterId, ErrorCode, NodeId, ProcessNumber};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -242,7 +242,7 @@ impl EnrollmentService for Issuer {
                 let message = format!("this host belongs to cluster {:032x}", theirs.0);
                 let cause = format!("the join token is for cluster {:032x}", ours.0);
                 let fix = "check the token, or the ID that was given to `cluster recover-from-drives`";
-                return Err(super::refuse(1108, proto::exit::PRECONDITION, [&message, &cause, fix]));
+                return Err(super::refuse(ErrorCode::WRONG_CLUSTER, [&message, &cause, fix]));
             }
         }
         let hosts = Vec::from_iter(normalize(&request.hosts));

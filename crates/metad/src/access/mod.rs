@@ -11,16 +11,10 @@ pub mod port;
 pub mod roster;
 pub mod upstream;
 
-use api::v1::ErrorDetail;
-use tonic::{Code, Status};
+use proto::error::{ErrorCode, Failure};
+use tonic::Status;
 
-/// Builds a refusal from its error code, its exit code, and its message, cause and remedy.
-pub fn refuse(code: u32, exit: u8, [message, cause, fix]: [&str; 3]) -> Status {
-    let status =
-        if exit == proto::exit::PERMISSION { Code::PermissionDenied } else { Code::FailedPrecondition };
-    let (message, cause, fix) = (message.into(), cause.into(), fix.into());
-    api::error::status(
-        status,
-        &ErrorDetail { code, message, cause, fix, leader: None, exit_code: exit.into() },
-    )
+/// Builds a refusal from its error code, and its message, cause and remedy.
+pub fn refuse(code: ErrorCode, [message, cause, fix]: [&str; 3]) -> Status {
+    api::error::refusal(Failure::new(code, message).cause(cause).fix(fix))
 }

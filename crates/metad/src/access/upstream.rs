@@ -11,7 +11,7 @@ use crate::raft::types::MetadId;
 use crate::rpc::internal;
 use crate::rpc::leadership::Leadership;
 use api::enroll::{CREDENTIAL_FILE, RENEW_INTERVAL};
-use api::error::{NOT_LEADER, detail, not_leader};
+use api::error::{detail, not_leader};
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::enrollment_service_client::EnrollmentServiceClient;
 use api::v1::{Certificates, MetadMember, RecordAuditRequest, RenewRequest};
@@ -19,6 +19,7 @@ use axum::body::{Body, Bytes};
 use axum::http::request::Parts;
 use axum::response::Response;
 use pki::{Credential, Key, Subject};
+use proto::ErrorCode;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -84,7 +85,8 @@ pub fn issue_own(
 
 /// Returns the redirect in a response, if it is one.
 pub fn redirect_in<B>(response: &axum::http::Response<B>) -> Option<Status> {
-    Status::from_header_map(response.headers()).filter(|s| detail(s).is_some_and(|d| d.code == NOT_LEADER))
+    Status::from_header_map(response.headers())
+        .filter(|s| detail(s).is_some_and(|d| d.error_code() == ErrorCode::NOT_LEADER))
 }
 
 impl Upstream {

@@ -9,8 +9,8 @@ use crate::rpc::node::shutting_down;
 use api::v1;
 use meta::keys::{KeyOp, KeyView};
 use meta::{AdminRequest, MetaState};
+use proto::ErrorCode;
 use proto::control::{MetaRefusal, MetaResponse};
-use proto::exit;
 use proto::keys::{DataKeyId, WrappedKey};
 use std::collections::BTreeSet;
 use tonic::{Response, Status};
@@ -20,7 +20,7 @@ const KEYS_PER_COMMAND: usize = 1000;
 
 fn unavailable(cause: &str) -> Status {
     let fix = "blockctl key status; if there is no key file yet, create it with blockctl key generate";
-    refuse(2800, exit::PRECONDITION, ["The wrapping key is unavailable", cause, fix])
+    refuse(ErrorCode::KEY_UNAVAILABLE, ["The wrapping key is unavailable", cause, fix])
 }
 
 /// Responds to a node's request for data keys. Every node may attach every volume, and so may have every key.
@@ -62,7 +62,10 @@ async fn check_distributed(members: &Members) -> Result<(), Status> {
     let message = format!("The wrapping key {name} is not on all metad hosts");
     let hosts = Vec::from_iter(lacking.iter().map(|metad| &*metad.name)).join(", ");
     let cause = format!("on {}, {}", first.name, first.error);
-    Err(refuse(2801, exit::PRECONDITION, [&message, &cause, &format!("copy the key file to {hosts}")]))
+    Err(refuse(
+        ErrorCode::KEY_NOT_ON_ALL_METADS,
+        [&message, &cause, &format!("copy the key file to {hosts}")],
+    ))
 }
 
 /// Generates a data key for the volume that `request` creates, and adds its wrapped form to the request.
@@ -144,8 +147,7 @@ impl ClusterRpc {
     pub(crate) async fn import(&self, args: v1::KeyExport) -> Result<Response<v1::KeysImported>, Status> {
         let wrapped = keys::export::read(&args.text).map_err(|cause| {
             refuse(
-                2802,
-                exit::USAGE,
+                ErrorCode::INVALID_KEY_EXPORT,
                 ["The keys cannot be imported", &cause.to_string(), "import another file"],
             )
         })?;

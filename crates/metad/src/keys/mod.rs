@@ -10,6 +10,7 @@ pub use calls::{attach_new_key, unlock};
 use crate::rpc::members::Members;
 use api::v1::{Health, HealthCheck, MetadKeys};
 use keys::WrappingKeys;
+use proto::health_codes;
 use proto::keys::WrappedKey;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -88,7 +89,7 @@ impl KeyFile {
             let is_needed = !findings.metads.is_empty();
             return vec![HealthCheck {
                 health: if is_needed { Health::Err } else { Health::Warn }.into(),
-                code: "KEYS_UNAVAILABLE".into(),
+                code: health_codes::KEYS_UNAVAILABLE.into(),
                 text: format!("Encrypted volumes cannot be created or attached: {error}"),
                 since_ms: Some(*since),
                 action: "attached volumes keep working; repair the key file or the key service (blockctl key status)"
@@ -98,7 +99,7 @@ impl KeyFile {
         let failing = findings.metads.iter().filter(|metad| !metad.error.is_empty());
         let check = |metad: &MetadKeys| HealthCheck {
             health: Health::Warn.into(),
-            code: "KEYS_NOT_ON_ALL_METADS".into(),
+            code: health_codes::KEYS_NOT_ON_ALL_METADS.into(),
             text: format!("The metad on {} could not unwrap keys as the leader: {}", metad.name, metad.error),
             since_ms: None,
             action: "copy the key file, and any token that it names, to that host".into(),

@@ -9,6 +9,8 @@ use api::v1;
 use meta::access::AccessOp;
 use meta::access::web::{ApiToken, WebOp, WebhookUrl};
 use platform::wall_ms;
+use proto::ErrorCode;
+use proto::error::Failure;
 use proto::exit;
 use tenancy::roles::{Rights, Role};
 use tonic::Status;
@@ -47,7 +49,7 @@ pub async fn set_webhook(members: &Members, request: v1::SetWebhookRequest) -> R
     let url = Some(request.url).filter(|url| !url.is_empty());
     if let Some(Err(cause)) = url.as_deref().map(webhook::origin) {
         let fix = "give the whole URL, such as https://chat.example.com/hooks/abc";
-        return Err(refuse(2600, exit::USAGE, ["Invalid webhook URL", &cause, fix]));
+        return Err(refuse(ErrorCode::INVALID_WEBHOOK, ["Invalid webhook URL", &cause, fix]));
     }
     let op = WebOp::WebhookSet { url: url.map(WebhookUrl) };
     members.issuer.apply(&request.request_id, AccessOp::Web(op)).await?;
@@ -57,8 +59,12 @@ pub async fn set_webhook(members: &Members, request: v1::SetWebhookRequest) -> R
 
 pub async fn show_webhook(members: &Members, test: bool) -> Result<v1::Webhook, Status> {
     let Some(WebhookUrl(url)) = members.issuer.roster().await?.web.webhook.clone() else {
-        let text = ["Cannot test the webhook", "no webhook is set", "blockctl webhook set URL"];
-        return if test { Err(refuse(2601, exit::PRECONDITION, text)) } else { Ok(v1::Webhook::default()) };
+        if !test {
+            return Ok(v1::Webhook::default());
+        }
+        let failure =
+            Failure::new(ErrorCode::WEBHOOK_FAILED, "Cannot test the webhook").with_exit(exit::PRECONDITION);
+        return Err(api::error::refusal(failure.cause("no webhook is set").fix("blockctl webhook set URL")));
     };
     let origin = webhook::origin(&url).map_err(internal)?;
     if test {
@@ -72,8 +78,7 @@ pub async fn show_webhook(members: &Members, test: bool) -> Result<v1::Webhook, 
         result.map_err(|cause| {
             let message = format!("The metad on {} cannot post to {origin}", members.host_name());
             refuse(
-                2601,
-                exit::FAILURE,
+                ErrorCode::WEBHOOK_FAILED,
                 [&message, &cause, "check the URL, and that every metad's host can reach it"],
             )
         })?;

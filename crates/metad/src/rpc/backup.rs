@@ -15,6 +15,7 @@ use api::v1::backup_part::Part;
 use api::v1::{BackupHead, BackupPart, BackupTail};
 use meta::MetaState;
 use openraft::{BasicNode, CommittedLeaderId, Snapshot};
+use proto::ErrorCode;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::Path;
@@ -46,7 +47,7 @@ pub struct Backups {
 
 pub fn invalid_backup(cause: impl std::fmt::Display) -> Status {
     let text = ["the backup cannot be restored", &cause.to_string(), "restore a different backup file"];
-    crate::access::refuse(1916, proto::exit::PRECONDITION, text)
+    crate::access::refuse(ErrorCode::METADATA_NOT_RESTORED, text)
 }
 
 /// Receives a backup into a temporary file in the state directory `dir`, and returns its state.

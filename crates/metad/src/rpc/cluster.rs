@@ -18,7 +18,7 @@ use crate::access::gate;
 use crate::driver::Driver;
 use crate::monitoring::settings;
 use api::v1::cluster_service_server::ClusterService;
-use api::v1::{self, Done, ErrorDetail};
+use api::v1::{self, Done};
 use meta::access::AccessOp;
 use meta::access::web::WebOp;
 use meta::admin::ShrinkOptions;
@@ -27,10 +27,11 @@ use meta::provisioning::Action;
 use meta::view::StopImpactView;
 use meta::{AdminRefusal, AdminRequest, AdminResponse, Class, ClassChange};
 use platform::wall_ms;
-use proto::{BranchId, ChunkIndex, DriveId, JobId, NodeId, exit};
+use proto::error::{ErrorCode, Failure};
+use proto::{BranchId, ChunkIndex, DriveId, JobId, NodeId};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 pub struct ClusterRpc {
     pub driver: Driver,
@@ -49,24 +50,7 @@ const CHUNKS_MAX: u32 = 1 << 17;
 
 /// Converts a refusal into a gRPC status with an `ErrorDetail`.
 pub fn refused(refusal: &AdminRefusal) -> Status {
-    let code = match refusal.exit_code() {
-        exit::USAGE => Code::InvalidArgument,
-        exit::NOT_FOUND => Code::NotFound,
-        exit::CONFLICT => Code::AlreadyExists,
-        exit::PERMISSION => Code::PermissionDenied,
-        exit::FULL => Code::ResourceExhausted,
-        exit::UNKNOWN_OUTCOME => Code::Unknown,
-        _ => Code::FailedPrecondition,
-    };
-    let detail = ErrorDetail {
-        code: refusal.code().into(),
-        message: refusal.message(),
-        cause: refusal.cause(),
-        fix: refusal.remedy(),
-        leader: None,
-        exit_code: refusal.exit_code().into(),
-    };
-    api::error::status(code, &detail)
+    api::error::refusal(refusal.failure())
 }
 
 /// Converts an optional protobuf string, which is empty if unset.
@@ -579,15 +563,13 @@ impl ClusterService for ClusterRpc {
     async fn wait_volume(&self, request: Request<v1::WaitVolumeRequest>) -> RpcResult<v1::ConditionResponse> {
         let args = request.into_inner();
         let state = meta::view::WaitFor::parse(&args.state).ok_or_else(|| {
-            let detail = ErrorDetail {
-                code: 1211,
-                message: format!("unknown volume state \"{}\"", args.state),
-                cause: "the valid states are ready, healthy, attached, detached and deleted".into(),
-                fix: format!("blockctl volume wait {} --state healthy", args.name),
-                leader: None,
-                exit_code: exit::USAGE.into(),
-            };
-            api::error::status(Code::InvalidArgument, &detail)
+            let failure = Failure::new(
+                ErrorCode::UNKNOWN_VOLUME_STATE,
+                format!("unknown volume state \"{}\"", args.state),
+            )
+            .cause("the valid states are ready, healthy, attached, detached and deleted")
+            .fix(format!("blockctl volume wait {} --state healthy", args.name));
+            api::error::refusal(failure)
         })?;
         let deadline = Instant::now() + Duration::from_millis(args.timeout_ms.into()).min(WAIT_MAX);
         let op = AdminRequest::VolumeWait { name: args.name, state };
@@ -983,16 +965,16 @@ fn class_change(args: &v1::SetVolumeRequest) -> Result<ClassChange, Status> {
 mod tests {
     use super::*;
 
-    fn code(args: &v1::CreateVolumeRequest) -> Option<u32> {
-        class(args).err().map(|s| api::error::detail(&s).expect("the status has an ErrorDetail").code)
+    fn code(args: &v1::CreateVolumeRequest) -> Option<ErrorCode> {
+        class(args).err().map(|s| api::error::detail(&s).expect("the status has an ErrorDetail").error_code())
     }
 
     #[test]
     fn copy_counts_above_255_are_rejected_not_truncated() {
         let request =
             |copies, min_in_sync| v1::CreateVolumeRequest { copies, min_in_sync, ..Default::default() };
-        assert_eq!(code(&request(300, 0)), Some(1209));
-        assert_eq!(code(&request(3, 256)), Some(1210));
+        assert_eq!(code(&request(300, 0)), Some(ErrorCode::INVALID_COPIES));
+        assert_eq!(code(&request(3, 256)), Some(ErrorCode::INVALID_MIN_IN_SYNC));
         assert_eq!(code(&request(3, 2)), None);
         let error = class(&request(300, 0)).unwrap_err();
         assert_eq!(error.message(), "Invalid number of copies: 300");

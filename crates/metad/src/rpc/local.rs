@@ -19,7 +19,7 @@ use meta::access::EnrolledMetad;
 use meta::{Command, MetaState, Op};
 use pki::{Authority, Credential, Key, Subject, Token};
 use platform::wall_ms;
-use proto::{ClusterId, LogIndex, exit};
+use proto::{ClusterId, ErrorCode, LogIndex};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
 use tonic::{Request, Response, Status, Streaming};
@@ -109,7 +109,7 @@ impl LocalRpc {
 
     /// Fails with `code` if this metad belongs to a cluster. A credential without a Raft state or known voters is
     /// what an interrupted [`LocalRpc::found`] leaves behind, and does not count.
-    async fn require_no_cluster(&self, code: u32, exit: u8) -> Result<OwnedMutexGuard<()>, Status> {
+    async fn require_no_cluster(&self, code: ErrorCode) -> Result<OwnedMutexGuard<()>, Status> {
         let guard = self.0.changing.clone().lock_owned().await;
         if let Some(Running { members, .. }) = self.running()
             && (!members.upstream.voters().is_empty()
@@ -117,7 +117,7 @@ impl LocalRpc {
         {
             let cause = "the command requires a metad with an empty state_dir";
             let text = ["this metad already belongs to a cluster", cause, "blockctl cluster status"];
-            return Err(refuse(code, exit, text));
+            return Err(refuse(code, text));
         }
         Ok(guard)
     }
@@ -194,7 +194,7 @@ impl LocalService for LocalRpc {
     async fn init(&self, request: Request<v1::InitRequest>) -> RpcResult<v1::InitResponse> {
         let v1::InitRequest { name, host_name } = request.into_inner();
         meta::validate::check_name(&name).map_err(|e| refused(&e))?;
-        let guard = self.require_no_cluster(1002, exit::CONFLICT).await?;
+        let guard = self.require_no_cluster(ErrorCode::CLUSTER_EXISTS).await?;
         let op = Op::ClusterInit { cluster: ClusterId(random_id()?), name };
         let caller = gate::caller().map(|caller| caller.entry.caller);
         let command = Command { at_ms: wall_ms(), uptime_ms: 0, request: None, caller, op };
@@ -208,7 +208,7 @@ impl LocalService for LocalRpc {
         let v1::JoinRequest { token, name } = request.into_inner();
         let token = token.parse::<Token>().map_err(|error| {
             let fix = "copy the whole output of: blockctl cluster token";
-            refuse(1003, exit::PERMISSION, ["Invalid join token", &error.to_string(), fix])
+            refuse(ErrorCode::INVALID_JOIN_TOKEN, ["Invalid join token", &error.to_string(), fix])
         })?;
         let (this, name, run) = (self.clone(), name_or_default(name)?, dry_run::current().map(|run| run.0));
         let task = tokio::spawn(async move {
@@ -222,7 +222,7 @@ impl LocalService for LocalRpc {
     }
 
     async fn restore(&self, request: Request<Streaming<v1::BackupPart>>) -> RpcResult<RestoreResponse> {
-        let guard = self.require_no_cluster(1915, exit::PRECONDITION).await?;
+        let guard = self.require_no_cluster(ErrorCode::METAD_HAS_CLUSTER).await?;
         let state = backup::receive_state(&self.0.config.state_dir, request.into_inner()).await?;
         // The host may have been known under another name than its system host name.
         let known = state.access().metads().values().find(|metad| metad.address == self.0.own.address);
@@ -234,7 +234,7 @@ impl LocalService for LocalRpc {
         let args = request.into_inner();
         meta::validate::check_name(&args.name).map_err(|e| refused(&e))?;
         let cluster = ClusterId(u128::from_be_bytes(parse_id("cluster", &args.cluster)?));
-        let guard = self.require_no_cluster(1915, exit::PRECONDITION).await?;
+        let guard = self.require_no_cluster(ErrorCode::METAD_HAS_CLUSTER).await?;
         let state = MetaState::from_drives(cluster, &args.name, wall_ms());
         self.found(guard, state, args.host_name).await.map(Response::new)
     }

@@ -8,23 +8,24 @@ use super::dry_run;
 use super::leadership::Leadership;
 use super::quorum::{self, Peer};
 use crate::access::issuer::Issuer;
+use crate::access::refuse;
 use crate::access::upstream::Upstream;
 use crate::driver::Driver;
 use crate::monitoring::Observer;
 use crate::raft::network::{Transport, cluster_bytes};
 use crate::raft::types::{MetadId, Metrics, Raft};
 use api::v1::cluster_service_client::ClusterServiceClient;
-use api::v1::{ErrorDetail, HealthCheck, MetadInfo, MetadMember, MetadRequest};
+use api::v1::{HealthCheck, MetadInfo, MetadMember, MetadRequest};
 use meta::access::{AccessEvent, AccessOp, AccessRefusal};
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers, ServerState};
+use proto::ErrorCode;
 use proto::compat::SUPPORTED;
-use proto::exit;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
-use tonic::{Code, Status};
+use tonic::Status;
 
 /// How long to wait for a prospective member to report its identity.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,18 +56,13 @@ pub struct Members {
     pub changing: Arc<Mutex<()>>,
 }
 
-fn refuse(status: Code, code: u32, exit: u8, message: String, cause: &str, fix: &str) -> Status {
-    let (cause, fix, exit_code) = (cause.into(), fix.into(), exit.into());
-    api::error::status(status, &ErrorDetail { code, message, cause, fix, leader: None, exit_code })
-}
-
 fn wrong_metad(text: String, cause: &str) -> Status {
-    refuse(Code::FailedPrecondition, 1904, exit::PRECONDITION, text, cause, "blockctl cluster status")
+    refuse(ErrorCode::WRONG_METAD, [&text, cause, "blockctl cluster status"])
 }
 
 fn not_a_member(id: MetadId) -> Status {
     let (text, cause) = (format!("metad {id} not found"), "it is not a member of the Raft group");
-    refuse(Code::NotFound, 1905, exit::NOT_FOUND, text, cause, "blockctl cluster status")
+    refuse(ErrorCode::NOT_A_MEMBER, [&text, cause, "blockctl cluster status"])
 }
 
 fn not_enrolled(id: MetadId) -> Status {
@@ -80,12 +76,8 @@ fn check_address(id: MetadId, address: &str) -> Result<(), Status> {
     let text = format!("invalid address \"{address}\" for metad {id}");
     let fix = "use the form HOST:PORT, such as 10.0.0.1:7400";
     Err(refuse(
-        Code::InvalidArgument,
-        1913,
-        exit::USAGE,
-        text,
-        "the other metads must be able to connect to this address",
-        fix,
+        ErrorCode::INVALID_MEMBER,
+        [&text, "the other metads must be able to connect to this address", fix],
     ))
 }
 
@@ -100,12 +92,8 @@ fn index_members(members: &[MetadMember]) -> Result<BTreeMap<MetadId, BasicNode>
             let text = format!("invalid member: metad {} at {}", member.id, member.address);
             let cause = "ids must be at least 1, and ids and addresses must be unique";
             return Err(refuse(
-                Code::InvalidArgument,
-                1913,
-                exit::USAGE,
-                text,
-                cause,
-                "list each member once, as ID=HOST:PORT",
+                ErrorCode::INVALID_MEMBER,
+                [&text, cause, "list each member once, as ID=HOST:PORT"],
             ));
         }
     }
@@ -417,12 +405,8 @@ impl Members {
         let unreachable = |e: Status| {
             let text = format!("metad {id} is not responding at {address}");
             refuse(
-                Code::FailedPrecondition,
-                1903,
-                exit::PRECONDITION,
-                text,
-                &api::error::root_cause(&e),
-                "start that metad and check its log",
+                ErrorCode::NEW_METAD_UNREACHABLE,
+                [&text, &api::error::root_cause(&e), "start that metad and check its log"],
             )
         };
         let mut client = ClusterServiceClient::new(channel);
@@ -454,12 +438,12 @@ impl Members {
             if membership.voter_ids().count() == 1 {
                 let text = format!("cannot remove metad {id}: it is the last voter");
                 return Err(refuse(
-                    Code::FailedPrecondition,
-                    1906,
-                    exit::PRECONDITION,
-                    text,
-                    "a cluster needs at least one metad",
-                    "add another host first; to give the cluster up, run blockctl node reset --force",
+                    ErrorCode::LAST_METAD,
+                    [
+                        &text,
+                        "a cluster needs at least one metad",
+                        "add another host first; to give the cluster up, run blockctl node reset --force",
+                    ],
                 ));
             }
             let voters: BTreeSet<MetadId> = membership.voter_ids().collect();
@@ -468,7 +452,7 @@ impl Members {
                 let text = format!("cannot remove metad {id}: the remaining metads would have no quorum");
                 let cause = format!("no response from metad {}", ids.join(" and "));
                 let fix = "start the unresponsive metad, or remove it first if it is permanently lost";
-                return Err(refuse(Code::FailedPrecondition, 1914, exit::PRECONDITION, text, &cause, fix));
+                return Err(refuse(ErrorCode::WOULD_LOSE_QUORUM, [&text, &cause, fix]));
             }
             self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await
         } else {
@@ -504,12 +488,8 @@ impl Members {
             RaftError::APIError(ClientWriteError::ChangeMembershipError(e)) => {
                 let text = "cannot change the members of the Raft group".to_owned();
                 refuse(
-                    Code::FailedPrecondition,
-                    1907,
-                    exit::STATE,
-                    text,
-                    &e.to_string(),
-                    "retry when the other membership change has finished",
+                    ErrorCode::MEMBERSHIP_BUSY,
+                    [&text, &e.to_string(), "retry when the other membership change has finished"],
                 )
             }
             RaftError::Fatal(e) => Status::internal(e.to_string()),

@@ -3,6 +3,7 @@
 
 use crate::raft::types::MetadId;
 use api::v1;
+use proto::health_codes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -39,11 +40,11 @@ impl Peer {
                      join takes its place"
                 );
                 let text = format!("metad {id} at {address} is not responding");
-                ("METAD_DOWN", text, Some(wall_ms.saturating_sub(ms)), action)
+                (health_codes::METAD_DOWN, text, Some(wall_ms.saturating_sub(ms)), action)
             }
             None if *lag > LAG_MAX => {
                 let text = format!("metad {id} at {address} is {lag} log entries behind");
-                ("METAD_BEHIND", text, None, "it is catching up automatically".to_owned())
+                (health_codes::METAD_BEHIND, text, None, "it is catching up automatically".to_owned())
             }
             None => return None,
         };
@@ -67,7 +68,7 @@ pub fn assess(
         let n = voters.len();
         checks.push(v1::HealthCheck {
             health: v1::Health::Warn.into(),
-            code: "METAD_FEW".into(),
+            code: health_codes::METAD_FEW.into(),
             text: format!(
                 "the cluster has only {n} of the {MIN_FAULT_TOLERANT} metads needed to survive the loss of \
                  one"

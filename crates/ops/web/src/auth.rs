@@ -14,6 +14,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use client::control::Rpc;
 use pki::Fingerprint;
+use proto::ErrorCode;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -98,7 +99,7 @@ fn is_same_origin(request: &Parts) -> bool {
 }
 
 fn unauthenticated(cause: &str) -> Error {
-    Error::new(StatusCode::UNAUTHORIZED, 2610, "authentication is required")
+    Error::new(StatusCode::UNAUTHORIZED, ErrorCode::INVALID_API_TOKEN, "authentication is required")
         .cause(cause)
         .remedy("log in, or send a token from `blockctl token create` as `Authorization: Bearer TOKEN`")
 }
@@ -132,11 +133,13 @@ pub async fn authenticate(app: &App, credential: Credential) -> Result<Caller> {
     match app.authenticator.check(hash, look_up(app, hash)).await {
         Ok(token) => Ok(Caller { token, hash, credential, address: None }),
         Err(Rejection::Invalid) => Err(invalid_token()),
-        Err(Rejection::Unverifiable) => {
-            Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, 2616, "cannot check the token")
-                .cause("no leader has responded, and this metad has not seen the token before")
-                .remedy("try again, or use the dashboard of a metad that is a voter"))
-        }
+        Err(Rejection::Unverifiable) => Err(Error::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            ErrorCode::API_TOKEN_UNCHECKED,
+            "cannot check the token",
+        )
+        .cause("no leader has responded, and this metad has not seen the token before")
+        .remedy("try again, or use the dashboard of a metad that is a voter")),
     }
 }
 
@@ -195,9 +198,13 @@ async fn identify(app: &App, head: &Parts) -> Result<Caller> {
     let credential =
         Credential::of(head).ok_or_else(|| unauthenticated("the request has no well-formed token"))?;
     if matches!(credential, Credential::Cookie(_)) && !head.method.is_safe() && !is_same_origin(head) {
-        return Err(Error::new(StatusCode::FORBIDDEN, 2612, "a request from another origin was refused")
-            .cause("only the dashboard's own pages may use its cookie for changes")
-            .remedy("send a token in the Authorization header instead"));
+        return Err(Error::new(
+            StatusCode::FORBIDDEN,
+            ErrorCode::CROSS_ORIGIN,
+            "a request from another origin was refused",
+        )
+        .cause("only the dashboard's own pages may use its cookie for changes")
+        .remedy("send a token in the Authorization header instead"));
     }
     let caller = authenticate(app, credential).await?;
     trust(head);
@@ -210,7 +217,7 @@ async fn authorize(app: &App, caller: &Caller, permission: Permission, action: &
         let role = caller.token.rights().map_or_else(|| role.clone(), |rights| rights.describe());
         return Err(Error::new(
             StatusCode::FORBIDDEN,
-            2611,
+            ErrorCode::API_TOKEN_FORBIDDEN,
             format!("token \"{name}\" may not make this request"),
         )
         .cause(format!("its role is {role}"))

@@ -5,6 +5,7 @@ use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use client::control::ControlError;
+use proto::ErrorCode;
 use proto::exit;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -31,10 +32,10 @@ pub struct Error {
 }
 
 impl Error {
-    pub fn new(status: StatusCode, code: u32, message: impl Into<String>) -> Error {
+    pub fn new(status: StatusCode, code: ErrorCode, message: impl Into<String>) -> Error {
         Error {
             status,
-            code: format!("E{code}"),
+            code: code.to_string(),
             message: message.into(),
             cause: String::new(),
             remedy: String::new(),
@@ -50,8 +51,8 @@ impl Error {
         &self.cause
     }
 
-    pub fn has_code(&self, code: u32) -> bool {
-        self.code == format!("E{code}")
+    pub fn has_code(&self, code: ErrorCode) -> bool {
+        self.code == code.to_string()
     }
 
     pub fn remedy(self, remedy: impl Into<String>) -> Error {
@@ -60,14 +61,14 @@ impl Error {
 
     /// Returns the error for a path, query or body that the server cannot use.
     pub fn malformed(cause: impl Into<String>) -> Error {
-        Error::new(StatusCode::BAD_REQUEST, 2613, "the request is malformed")
+        Error::new(StatusCode::BAD_REQUEST, ErrorCode::MALFORMED_REQUEST, "the request is malformed")
             .cause(cause)
             .remedy("compare the request with /api/v1/openapi.json")
     }
 
     /// Returns the error for a request that needs the leader while there is none.
     pub fn outage(outage: HealthCheck) -> Error {
-        Error::new(StatusCode::SERVICE_UNAVAILABLE, 1900, "cannot reach a metad leader")
+        Error::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::NO_LEADER, "cannot reach a metad leader")
             .cause(outage.text)
             .remedy(outage.action)
     }
@@ -86,12 +87,12 @@ impl From<ControlError> for Error {
                     exit::UNKNOWN_OUTCOME => StatusCode::GATEWAY_TIMEOUT,
                     _ => StatusCode::SERVICE_UNAVAILABLE,
                 };
-                Error::new(status, detail.code, detail.message).cause(detail.cause).remedy(detail.fix)
+                Error::new(status, detail.error_code(), detail.message).cause(detail.cause).remedy(detail.fix)
             }
             ControlError::OutcomeUnknown { .. } | ControlError::NoQuorum { outcome_unknown: true, .. } => {
                 Error::new(
                     StatusCode::GATEWAY_TIMEOUT,
-                    1909,
+                    ErrorCode::TIMEOUT,
                     "the request timed out and its outcome is unknown",
                 )
                 .cause(error.to_string())
@@ -124,7 +125,9 @@ pub async fn ensure_json(response: Response) -> Response {
         return response;
     }
     let text = axum::body::to_bytes(response.into_body(), REJECTION_MAX).await.unwrap_or_default();
-    let unknown = |message| Error::new(status, 2614, message).remedy("/api/v1/openapi.json lists the routes");
+    let unknown = |message| {
+        Error::new(status, ErrorCode::UNKNOWN_ROUTE, message).remedy("/api/v1/openapi.json lists the routes")
+    };
     let malformed = Error::malformed(String::from_utf8_lossy(&text));
     match status {
         StatusCode::NOT_FOUND => unknown("no route has this path"),

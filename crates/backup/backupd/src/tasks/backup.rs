@@ -6,8 +6,9 @@ use crate::service::millis;
 use crate::transfer::{self, BackupOptions};
 use crate::{Daemon, Error, Job, Outcome, Result, hooks, volumes};
 use api::v1;
-use backup::{BackupWork, CatalogEntry, Failure, Incident, Policy, VolumeStatus, labels, volume_record_name};
+use backup::{BackupWork, CatalogEntry, Incident, Policy, VolumeStatus, labels, volume_record_name};
 use client::records::{self, Commit};
+use proto::error::{ErrorCode, Failure};
 use proto::exit;
 use proto::text::format_size;
 use serde_json::json;
@@ -79,7 +80,9 @@ async fn take_snapshots(job: &Job, work: &BackupWork, names: &[String]) -> Resul
             Ok(snapshot) if snapshot.sealed => snapshots.push(snapshot),
             Ok(_) => {
                 let message = format!("snapshot {volume}@{name} is still being created");
-                return Err(Error::new(2829, exit::STATE, message).temporary());
+                return Err(Error::new(ErrorCode::TRANSFER_FAILED, message)
+                    .with_exit(exit::STATE)
+                    .temporary());
             }
             Err(error) if error.is_not_found() && work.snapshot.is_none() && snapshots.is_empty() => {
                 job.step("taking the snapshot");
@@ -176,7 +179,7 @@ pub async fn clean_up(job: &Job, work: &BackupWork, failure: Option<&Failure>) -
             && work.snapshot.is_none()
             && complete.iter().all(|entry| entry.volume != *volume)
         {
-            let incident = Incident { time_ms: daemon.now_ms(), message: failure.to_string() };
+            let incident = Incident { time_ms: daemon.now_ms(), message: failure.summary() };
             let fail = |status: &mut VolumeStatus| {
                 (status.repository, status.volume) = (work.repository.clone(), volume.clone());
                 status.failure = Some(incident.clone());

@@ -8,18 +8,17 @@ use crate::transfer::{self, Contents};
 use crate::volumes::{self, HeldVolume, NewVolume};
 use crate::{Error, Job, Outcome, Result};
 use api::v1;
-use backup::{DrillResult, DrillWork, Failure, labels, volume_record_name};
+use backup::{DrillResult, DrillWork, labels, volume_record_name};
 use client::control::{Rpc, request_id};
 use client::records::{self, Commit};
 use client::uri::Uri;
+use proto::error::{ErrorCode, Failure};
 use proto::text::format_size;
 use repository::Manifest;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-/// The error code of a damaged backup.
-const DAMAGED: u32 = 2825;
 /// The most affected backups that a failure names.
 const NAMED_MAX: usize = 10;
 
@@ -38,7 +37,7 @@ pub async fn run(job: &Job, work: &DrillWork) -> Result<Outcome> {
     let volume = create_scratch(job, &manifest).await?;
     let applied = match transfer::apply(job, &repo, &manifest, &volume, Contents::Zeroes, work.bwlimit).await
     {
-        Err(error) if error.failure().code == DAMAGED => {
+        Err(error) if error.failure().code == ErrorCode::BACKUP_DAMAGED => {
             return Err(name_affected(job, &repo, &manifest, error).await);
         }
         result => result?,
@@ -177,7 +176,7 @@ pub async fn clean_up(job: &Job, work: &DrillWork, failure: Option<&Failure>) ->
                 backup: job.recall(BACKUP).unwrap_or_default(),
                 command: work.command.clone(),
                 finished_ms: job.daemon.now_ms(),
-                failure: Some(failure.to_string()),
+                failure: Some(failure.summary()),
                 passed_ms: result.passed_ms,
                 ..DrillResult::default()
             };

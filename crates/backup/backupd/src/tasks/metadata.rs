@@ -4,9 +4,10 @@ use super::upkeep::apply_retention;
 use crate::{Daemon, Error, Job, Outcome, Result, repositories};
 use api::v1;
 use api::v1::backup_part::Part;
-use backup::{Failure, Incident, METADATA_PREFIX, RepositoryConfig, RepositoryStatus, Retention};
+use backup::{Incident, METADATA_PREFIX, RepositoryConfig, RepositoryStatus, Retention};
 use client::control::Rpc;
 use client::records;
+use proto::error::{ErrorCode, Failure};
 use proto::exit;
 use repository::BackupRequest;
 use serde_json::json;
@@ -51,8 +52,12 @@ pub async fn run(job: &Job, repository: &str, only_new_keys: bool) -> Result<Out
 
 /// Returns a header line, metad's state, the state's length, and the CRC-32C of the line and the state.
 async fn download(daemon: &Daemon, cluster: &str) -> Result<Vec<u8>> {
-    let failed =
-        |cause: &str| Error::new(1909, exit::FAILURE, "cannot read the metadata").cause(cause).temporary();
+    let failed = |cause: &str| {
+        Error::new(ErrorCode::TIMEOUT, "cannot read the metadata")
+            .with_exit(exit::FAILURE)
+            .cause(cause)
+            .temporary()
+    };
     let mut parts = daemon.control.call(v1::BackupRequest { allow_stale: false }, Rpc::backup).await?;
     let (mut file, mut header_bytes) = (Vec::new(), 0);
     loop {
@@ -83,7 +88,7 @@ async fn download(daemon: &Daemon, cluster: &str) -> Result<Vec<u8>> {
 pub async fn clean_up(job: &Job, repository: &str, failure: Option<&Failure>) -> Result<()> {
     let daemon = &*job.daemon;
     if let Some(failure) = failure.filter(|_| daemon.records().version::<RepositoryConfig>(repository) != 0) {
-        let incident = Incident { time_ms: daemon.now_ms(), message: failure.to_string() };
+        let incident = Incident { time_ms: daemon.now_ms(), message: failure.summary() };
         let fail = |status: &mut RepositoryStatus| status.metadata_failure = Some(incident.clone());
         records::update(&daemon.control, repository, fail).await?;
     }

@@ -7,8 +7,9 @@ mod restore;
 mod upkeep;
 
 use crate::{Job, Outcome, Result, tiers};
-use ::backup::{Failure, Work};
+use ::backup::Work;
 use client::records::Commit;
+use proto::error::Failure;
 
 /// Runs one attempt of a task.
 pub async fn run(job: &Job, work: &Work) -> Result<Outcome> {
@@ -32,8 +33,9 @@ pub async fn run(job: &Job, work: &Work) -> Result<Outcome> {
 /// with the task's end.
 pub async fn clean_up(job: &Job, work: &Work, failure: Option<&Failure>) -> Result<Commit> {
     let warn = |kind| {
-        let text =
-            |failure| format!("Task {} ({} {}) failed: {failure}", job.id(), work.kind(), work.target());
+        let text = |failure: &Failure| {
+            format!("Task {} ({} {}) failed: {}", job.id(), work.kind(), work.target(), failure.summary())
+        };
         failure.map_or_else(Commit::new, |failure| Commit::new().warning(kind, &text(failure)))
     };
     match work {

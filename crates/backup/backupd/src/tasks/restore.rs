@@ -6,6 +6,7 @@ use crate::volumes::{self, NewVolume};
 use crate::{Daemon, Error, Job, Outcome, Result};
 use backup::{RestoreWork, Task};
 use client::records::Commit;
+use proto::ErrorCode;
 use proto::exit;
 use proto::text::format_size;
 use repository::{Kind, Manifest};
@@ -51,10 +52,10 @@ pub async fn find_and_pin(job: &Job, repo: &Repo, name: &str) -> Result<Manifest
         repository::cluster::find(repo, &job.recall::<String>(BACKUP).unwrap_or_else(|| name.into())).await?;
     if manifest.kind != Kind::Volume {
         return Err(Error::new(
-            2824,
-            exit::USAGE,
+            ErrorCode::BACKUP_NOT_FOUND,
             format!("backup {} holds a cluster's metadata", manifest.id),
         )
+        .with_exit(exit::USAGE)
         .fix("restore it with --to-file, and pass that file to `blockctl cluster restore`"));
     }
     job.note(SOURCE, &manifest.volume);
@@ -85,8 +86,7 @@ async fn check_not_revived(job: &Job, repo: &Repo, volume: &str) -> Result<()> {
     job.note(REVIVED, true);
     job.remember(COMPLETE, true).await?;
     Err(Error::new(
-        2826,
-        exit::STATE,
+        ErrorCode::UNUSABLE_RESTORE_TARGET,
         format!("the restore of {volume} had ended before the metadata was restored"),
     )
     .cause("the volume was left as it is, because a guest may have used it since")
@@ -110,10 +110,10 @@ pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
     let (name, size) = (&work.volume, work.size.unwrap_or(manifest.size));
     if size < manifest.size {
         return Err(Error::new(
-            2826,
-            exit::USAGE,
+            ErrorCode::UNUSABLE_RESTORE_TARGET,
             format!("backup {} does not fit into {size} bytes", manifest.id),
         )
+        .with_exit(exit::USAGE)
         .fix(format!("omit --size, or give at least {}", manifest.size)));
     }
     let reason = format!("being restored; to follow that, run: blockctl job wait {}", job.id());

@@ -5,7 +5,7 @@ use crate::transfer::{VOLUME_ID, with_progress};
 use crate::{Daemon, Error, Job, Outcome, Result, volumes};
 use backup::{PruneWork, RepositoryConfig, RepositorySecret, RepositoryStatus, Retention, VerifyWork};
 use client::records::{self, Commit};
-use proto::exit;
+use proto::ErrorCode;
 use proto::text::format_size;
 use repository::{Manifest, PruneOptions, Repository};
 use serde_json::json;
@@ -130,8 +130,7 @@ pub async fn prune(job: &Job, work: &PruneWork) -> Result<Outcome> {
     if let Some(volume) = &work.volume {
         if let Some(hold) = volumes::find(daemon, volume).await?.and_then(|volume| volume.hold) {
             return Err(Error::new(
-                2827,
-                exit::STATE,
+                ErrorCode::BACKUP_IN_USE,
                 format!("the backups of volume {volume} cannot be pruned"),
             )
             .cause(format!("it is {}", hold.reason))

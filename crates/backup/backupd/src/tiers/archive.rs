@@ -12,7 +12,7 @@ use backup::{RepositoryConfig, Stored, VolumeStatus, labels, volume_record_name}
 use client::control::ControlError;
 use client::records::{self, Commit};
 use client::tiers::{self, Inventory};
-use proto::exit;
+use proto::ErrorCode;
 use proto::text::format_size;
 use repository::Depth;
 use serde_json::json;
@@ -20,7 +20,7 @@ use serde_json::json;
 /// Returns a volume, which must exist, and the record of its cold copy.
 pub async fn load(daemon: &Daemon, name: &str) -> Result<(v1::VolumeSummary, Option<Stored<ColdVolume>>)> {
     let missing =
-        || Error::new(1007, exit::NOT_FOUND, format!("No such volume: {name}")).fix("blockctl volume list");
+        || Error::new(ErrorCode::NOT_FOUND, format!("No such volume: {name}")).fix("blockctl volume list");
     let volume = volumes::find(daemon, name).await?.ok_or_else(missing)?;
     let record = records::get(&daemon.control, &volume.id.to_string()).await?;
     Ok((volume, record))
@@ -32,7 +32,7 @@ pub fn with_state(volume_id: u64, record: &ColdVolume, state: ColdState) -> Comm
 }
 
 fn refusal(name: &str, cause: impl AsRef<str>) -> Error {
-    Error::new(2855, exit::STATE, format!("volume {name} cannot go cold")).cause(cause)
+    Error::new(ErrorCode::CANNOT_GO_COLD, format!("volume {name} cannot go cold")).cause(cause)
 }
 
 async fn check_unneeded(daemon: &Daemon, name: &str) -> Result<()> {
@@ -59,7 +59,7 @@ fn skipped(rule: &str, object: &str) -> Outcome {
 async fn admit(daemon: &Daemon, bytes: u64) -> Result<String> {
     let config = Inventory::fetch(&daemon.control).await?.admit(Tier::Cold, bytes);
     Ok(config
-        .map_err(|cause| Error::new(2854, exit::PRECONDITION, cause).fix("blockctl tier list"))?
+        .map_err(|cause| Error::new(ErrorCode::TIER_UNAVAILABLE, cause).fix("blockctl tier list"))?
         .location)
 }
 
@@ -155,7 +155,7 @@ async fn verify(job: &Job, repo: &Repo, backups: &[(v1::Snapshot, String)]) -> R
         volumes::label_snapshot(&job.daemon, snapshot, &[], &[&labels::equals_backup(&repo.name)]).await?;
     }
     let Some((_, id)) = failed.first() else { return Ok(()) };
-    Err(Error::new(2825, exit::FAILURE, format!("backup {id} is damaged, so no local data was freed"))
+    Err(Error::new(ErrorCode::BACKUP_DAMAGED, format!("backup {id} is damaged, so no local data was freed"))
         .fix("check the storage of the repository")
         .temporary())
 }

@@ -11,6 +11,7 @@ use backup::tiers::Start;
 use client::control::{Rpc, request_id};
 use client::records::Commit;
 use nbd::wire::{allocation, changed};
+use proto::ErrorCode;
 use proto::exit;
 use repository::Manifest;
 use std::io;
@@ -38,7 +39,7 @@ fn has_data(flags: u64) -> bool {
 async fn finish<T>(daemon: &Daemon, volume: &HeldVolume, result: io::Result<T>) -> Result<T> {
     let value = result.map_err(|error| {
         let message = format!("cannot access volume {}", volume.name);
-        Error::new(2829, exit::FAILURE, message)
+        Error::new(ErrorCode::TRANSFER_FAILED, message)
             .cause(error.to_string())
             .fix("blockctl cluster status")
             .temporary()
@@ -115,7 +116,10 @@ pub async fn wait_for_job(daemon: &Daemon, job: Option<v1::Job>) -> Result<()> {
         return Ok(());
     }
     let message = format!("job j{} ({} {}) has ended as {}", job.id, job.kind, job.target, job.state);
-    Err(Error::new(2829, exit::FAILURE, message).cause(job.problem).fix("blockctl job list").temporary())
+    Err(Error::new(ErrorCode::TRANSFER_FAILED, message)
+        .cause(job.problem)
+        .fix("blockctl job list")
+        .temporary())
 }
 
 /// Makes a refusal temporary if it is due to a passing state, such as a session that is closing.
@@ -169,7 +173,7 @@ pub async fn write(
 
 /// Returns whether the error says that a backup is gone or damaged.
 pub fn is_unusable_backup(error: &Error) -> bool {
-    matches!(error.failure().code, 2824 | 2825)
+    matches!(error.failure().code, ErrorCode::BACKUP_NOT_FOUND | ErrorCode::BACKUP_DAMAGED)
 }
 
 /// Returns the volume's snapshot `name`, and first creates it with `labels` if it does not exist.
@@ -189,7 +193,7 @@ pub async fn ensure_snapshot(
         }
         Ok(snapshot) if !snapshot.sealed => {
             let message = format!("snapshot {}@{name} is still being created", volume.name);
-            Err(Error::new(2829, exit::STATE, message).temporary())
+            Err(Error::new(ErrorCode::TRANSFER_FAILED, message).with_exit(exit::STATE).temporary())
         }
         result => result,
     }

@@ -24,8 +24,9 @@ mod standby;
 
 use crate::{Daemon, Job, Outcome, Result};
 use backup::tiers::TierWork;
-use backup::{Failure, Records, Task, Work};
+use backup::{Records, Task, Work};
 use client::records::Commit;
+use proto::error::Failure;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -65,8 +66,10 @@ pub(crate) async fn clean_up(job: &Job, work: &TierWork, failure: Option<&Failur
         _ => (Commit::new(), "LifecycleFailed"),
     };
     let Some(failure) = failure else { return Ok(commit) };
-    Ok(commit
-        .warning(event, &format!("Task {} ({} {}) failed: {failure}", job.id(), work.kind(), work.target())))
+    Ok(commit.warning(
+        event,
+        &format!("Task {} ({} {}) failed: {}", job.id(), work.kind(), work.target(), failure.summary()),
+    ))
 }
 
 /// Starts the tasks that are due, for as long as the daemon runs.

@@ -12,7 +12,7 @@ use backup::tiers::{AgeReset, COLD_HOLD, ColdState, ColdVolume, Start, Tier};
 use client::control::{Rpc, request_id};
 use client::records::Commit;
 use client::tiers::Inventory;
-use proto::exit;
+use proto::ErrorCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -33,7 +33,7 @@ struct Progress {
 }
 
 pub fn missing_copy(name: &str, repo: &Repo) -> Error {
-    Error::new(2857, exit::NOT_FOUND, format!("repository {} has no complete cold copy of volume {name}", repo.name))
+    Error::new(ErrorCode::COLD_COPY_MISSING, format!("repository {} has no complete cold copy of volume {name}", repo.name))
         .cause("the metadata was restored from before a recall, or the pins are damaged")
         .fix(format!("see `blockctl backup list {name}`; to keep the local contents, run: blockctl tier recall {name} --abandon"))
 }
@@ -44,7 +44,7 @@ async fn load_cold(daemon: &Daemon, name: &str) -> Result<(v1::VolumeSummary, Co
         .map(|record| record.value)
         .filter(|record| record.state.is_cold() || record.state == ColdState::Conflict);
     let not_cold = || {
-        Error::new(2856, exit::STATE, format!("volume {name} is not cold"))
+        Error::new(ErrorCode::NOT_COLD, format!("volume {name} is not cold"))
             .fix("blockctl tier list --volumes")
     };
     Ok((volume, record.ok_or_else(not_cold)?))
@@ -109,7 +109,7 @@ async fn move_to(job: &Job, volume: &v1::VolumeSummary, tier: Tier, bytes: u64) 
     let control = &job.daemon.control;
     let config = Inventory::fetch(control).await?.admit(tier, bytes);
     let pool = config
-        .map_err(|cause| Error::new(2854, exit::PRECONDITION, cause).fix("blockctl tier list"))?
+        .map_err(|cause| Error::new(ErrorCode::TIER_UNAVAILABLE, cause).fix("blockctl tier list"))?
         .location;
     if pool == volume.pool {
         return Ok(());
@@ -202,7 +202,18 @@ async fn create_snapshot(job: &Job, repo: &Repo, volume: &HeldVolume, cold: &Col
             let created = daemon.control.call(request, Rpc::create_snapshots).await.map_err(Error::from);
             // These codes say that the snapshot could not be sealed now.
             let classify = |error: Error| {
-                if matches!(error.failure().code, 1204 | 1401..=1404) { error.temporary() } else { error }
+                if matches!(
+                    error.failure().code,
+                    ErrorCode::VOLUME_NOT_READY
+                        | ErrorCode::SNAPSHOT_BUSY
+                        | ErrorCode::SNAPSHOT_ABORTED
+                        | ErrorCode::GROUP_NOT_READY
+                        | ErrorCode::SNAPSHOT_NOT_READY
+                ) {
+                    error.temporary()
+                } else {
+                    error
+                }
             };
             created.map_err(classify)?.snapshots.into_iter().next().unwrap_or_default()
         }

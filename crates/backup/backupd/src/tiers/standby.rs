@@ -15,9 +15,10 @@ use crate::volumes::{self, HeldVolume, NewVolume};
 use crate::{Daemon, Error, Job, Outcome, Result, transfer};
 use api::v1;
 use backup::tiers::{RecoveryPoint, STANDBY_HOLD, Standby, StandbySource, Start, Update};
-use backup::{Failure, Incident, Stored, VolumeStatus, labels, volume_record_name};
+use backup::{Incident, Stored, VolumeStatus, labels, volume_record_name};
 use client::control::{Rpc, request_id};
 use client::records::{self, Commit};
+use proto::error::{ErrorCode, Failure};
 use proto::exit;
 use proto::text::{format_date, format_size};
 use repository::{Kind, Manifest};
@@ -84,7 +85,7 @@ fn outcome(job: &Job, describe: impl Fn(&str, Option<String>) -> String) -> Outc
 
 async fn load(daemon: &Daemon, name: &str) -> Result<Stored<Standby>> {
     let missing = || {
-        Error::new(2850, exit::NOT_FOUND, format!("volume {name} is not a standby"))
+        Error::new(ErrorCode::NOT_A_STANDBY, format!("volume {name} is not a standby"))
             .fix("blockctl standby list")
     };
     records::get(&daemon.control, name).await?.ok_or_else(missing)
@@ -169,7 +170,9 @@ async fn list_backups(daemon: &Daemon, repo: &Repo, standbys: &[Stored<Standby>]
 async fn acquire(job: &Job, repo: &Repo, standby: &Standby, target: &Manifest) -> Result<HeldVolume> {
     let (daemon, name, spec) = (&*job.daemon, &target.volume, transfer::spec_of(target));
     let refuse = |cause: &str, fix: &str| {
-        Err(Error::new(2851, exit::STATE, format!("volume {name} cannot be a standby")).cause(cause).fix(fix))
+        Err(Error::new(ErrorCode::CANNOT_BE_STANDBY, format!("volume {name} cannot be a standby"))
+            .cause(cause)
+            .fix(fix))
     };
     let reason = hold_reason(name);
     let is_unfinished =
@@ -414,7 +417,9 @@ async fn check_foreign(job: &Job, repo: &Repo, standby: &Stored<Standby>, has_ba
         false if !has_backups && volume.is_some() && !is_held => format!("{} has no backup of it", repo.name),
         false => return Ok(()),
     };
-    let error = Error::new(2851, exit::CONFLICT, format!("volume {name} cannot be a standby")).cause(cause);
+    let error = Error::new(ErrorCode::CANNOT_BE_STANDBY, format!("volume {name} cannot be a standby"))
+        .with_exit(exit::CONFLICT)
+        .cause(cause);
     if is_held {
         return Err(error.fix(format!("to use it as it is, run: blockctl standby promote {name}")));
     }
@@ -472,13 +477,17 @@ async fn take_over(job: &Job, repo: &Repo, standby: &Stored<Standby>) -> Result<
 }
 
 fn nothing_to_promote(name: &str) -> Error {
-    Error::new(2852, exit::STATE, format!("standby {name} has no complete backup"))
+    Error::new(ErrorCode::STANDBY_INCOMPLETE, format!("standby {name} has no complete backup"))
         .fix(format!("wait for one, or run: blockctl standby remove {name}"))
 }
 
 pub async fn promote(job: &Job, repository: &str, names: &[String], latest: bool) -> Result<Outcome> {
     let advise = |error: Error| match error.failure().code {
-        2821..=2825 => {
+        ErrorCode::UNUSABLE_REPOSITORY
+        | ErrorCode::WRONG_REPOSITORY_KEY
+        | ErrorCode::REPOSITORY_UNAVAILABLE
+        | ErrorCode::BACKUP_NOT_FOUND
+        | ErrorCode::BACKUP_DAMAGED => {
             error.fix("repair the repository, or promote the latest complete update with --offline")
         }
         _ => error,
@@ -558,9 +567,12 @@ async fn undo_update(job: &Job, standby: &Standby, volume: &HeldVolume) -> Resul
         None => snapshots.last(),
     };
     let goal = goal.ok_or_else(|| {
-        Error::new(2852, exit::STATE, format!("standby {} is in the middle of an update", volume.name))
-            .cause("the snapshot of its previous contents was deleted or renamed")
-            .fix(format!("blockctl standby sync {}", volume.name))
+        Error::new(
+            ErrorCode::STANDBY_INCOMPLETE,
+            format!("standby {} is in the middle of an update", volume.name),
+        )
+        .cause("the snapshot of its previous contents was deleted or renamed")
+        .fix(format!("blockctl standby sync {}", volume.name))
     })?;
     let is_update = match snapshots.last().filter(|newest| is_update_snapshot(newest)) {
         Some(newest) if !is_current => held::equals(daemon, volume, newest).await?,
@@ -632,7 +644,7 @@ pub async fn clean_up(job: &Job, names: &[String], failure: Option<&Failure>) ->
         }
         let is_taken = volumes::find(daemon, &name).await?.is_some_and(|volume| !is_standby(&volume));
         let message = failure.and_then(|failure| {
-            causes.as_ref().map_or(Some(failure.to_string()), |all| all.get(&name).cloned())
+            causes.as_ref().map_or(Some(failure.summary()), |all| all.get(&name).cloned())
         });
         if is_taken {
             job.commit(forget(daemon, Commit::new(), &value.repository, &[&name]).await?).await?;

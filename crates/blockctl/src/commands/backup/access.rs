@@ -1,7 +1,7 @@
 //! The options that select a repository, and that say how to reach one.
 
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::output::list;
 use backup::{RepositoryConfig, RepositorySecret, Stored};
 use client::control::Control;
@@ -23,7 +23,7 @@ pub fn rate(text: &str) -> std::result::Result<u64, String> {
 }
 
 fn read(path: &Path) -> Result<String> {
-    std::fs::read_to_string(path).map_err(|error| CliError::io(path.display(), &error))
+    std::fs::read_to_string(path).map_err(|error| Failure::io(path.display(), &error))
 }
 
 fn variable(name: &str) -> Option<String> {
@@ -49,16 +49,21 @@ impl Choice {
         );
         match &names[..] {
             [name] => Ok(name.clone()),
-            [] => Err(CliError::new(2820, exit::PRECONDITION, "the cluster has no backup repository")
+            [] => Err(Failure::new(ErrorCode::UNKNOWN_REPOSITORY, "the cluster has no backup repository")
+                .with_exit(exit::PRECONDITION)
                 .fix("blockctl repository add NAME URL")),
-            _ => Err(CliError::new(2820, exit::USAGE, "the cluster has several backup repositories")
-                .fix(format!("add --repository with one of {}", list(&names)))),
+            _ => Err(Failure::new(
+                ErrorCode::UNKNOWN_REPOSITORY,
+                "the cluster has several backup repositories",
+            )
+            .with_exit(exit::USAGE)
+            .fix(format!("add --repository with one of {}", list(&names)))),
         }
     }
 }
 
-fn unknown(name: &str) -> CliError {
-    CliError::new(2820, exit::NOT_FOUND, format!("repository {name} does not exist"))
+fn unknown(name: &str) -> Failure {
+    Failure::new(ErrorCode::UNKNOWN_REPOSITORY, format!("repository {name} does not exist"))
         .fix("blockctl repository list")
 }
 
@@ -70,7 +75,8 @@ pub async fn fetch(control: &Control, name: &str) -> Result<Stored<RepositoryCon
 /// Returns the secrets of a repository that exists.
 pub async fn fetch_secret(control: &Control, name: &str) -> Result<Stored<RepositorySecret>> {
     records::get(control, name).await?.ok_or_else(|| {
-        CliError::new(2820, exit::PERMISSION, format!("cannot read the key of repository {name}"))
+        Failure::new(ErrorCode::UNKNOWN_REPOSITORY, format!("cannot read the key of repository {name}"))
+            .with_exit(exit::PERMISSION)
             .cause("only administrators of the cluster can")
             .fix("run the command as root on a host of the cluster")
     })
@@ -115,7 +121,7 @@ impl Access {
             url.split('/').nth(2).is_some_and(|host| host.contains('@')) && !url.starts_with('/')
         };
         if config.endpoint.iter().chain([&config.url]).any(has_user) {
-            return Err(CliError::usage("a URL must not contain credentials", "use --credentials-file"));
+            return Err(Failure::usage("a URL must not contain credentials", "use --credentials-file"));
         }
         let key = self.key_file.as_deref().map(read).transpose()?.or_else(|| variable(KEY_VARIABLE));
         let key = key.map(|text| repository::Key::new(&text)).transpose()?;
@@ -143,7 +149,7 @@ pub fn credentials(file: Option<&Path>) -> Result<(String, String)> {
         };
         found.ok_or_else(|| {
             let fix = format!("set that variable, or give --credentials-file with a line {name}=...");
-            CliError::usage(format!("S3 needs {name}"), fix)
+            Failure::usage(format!("S3 needs {name}"), fix)
         })
     };
     Ok((value("AWS_ACCESS_KEY_ID")?, value("AWS_SECRET_ACCESS_KEY")?))
@@ -173,7 +179,7 @@ impl Source {
             }
         };
         if secret.key.is_empty() {
-            return Err(CliError::usage(
+            return Err(Failure::usage(
                 "the repository's key is needed",
                 format!("add --key-file, or set {KEY_VARIABLE}"),
             ));

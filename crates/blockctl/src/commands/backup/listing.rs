@@ -3,7 +3,7 @@
 use super::access::{Choice, Source};
 use super::tasks::{self, Waiting};
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, ago, count, details, exact_size, list, table, text_if};
 use backup::{
     Catalog, CatalogEntry, DaemonStatus, DrillResult, Record, RepositoryStatus, Work, volume_record_name,
@@ -24,7 +24,7 @@ pub async fn catalogs(control: &Control, repository: &str) -> Result<Vec<Catalog
 async fn find(control: &Control, repository: &str, name: &str) -> Result<CatalogEntry> {
     let mut backups = catalogs(control, repository).await?.into_iter().flat_map(|catalog| catalog.backups);
     backups.rfind(|backup| is_named(backup, name)).ok_or_else(|| {
-        CliError::new(2824, exit::NOT_FOUND, format!("repository {repository} has no backup {name}"))
+        Failure::new(ErrorCode::BACKUP_NOT_FOUND, format!("repository {repository} has no backup {name}"))
             .fix("blockctl backup list --refresh")
     })
 }
@@ -196,7 +196,7 @@ impl Uri {
         let Some(found) = daemons.iter().find(|found| Some(&found.name) == host.as_ref()).or(daemons.first())
         else {
             let message = self.node.map_or("no node runs".into(), |node| format!("node {node} does not run"));
-            return Err(CliError::new(2835, exit::PRECONDITION, message + " the backup daemon")
+            return Err(Failure::new(ErrorCode::NO_BACKUP_DAEMON, message + " the backup daemon")
                 .fix("on the node: systemctl enable --now blockd-backup"));
         };
         let uri =

@@ -4,7 +4,7 @@ use super::access::{Choice, Source};
 use super::tasks::{self, Waiting};
 use super::{Keep, Limit, listing, with_progress};
 use crate::context::Context;
-use crate::error::{CliError, Result};
+use crate::error::{Failure, Result};
 use crate::output::{Output, count, list, table, text_if};
 use backup::{PruneWork, VerifyWork, Work};
 use client::records::Commit;
@@ -58,7 +58,7 @@ impl Verify {
             Some(ids) => {
                 let result = tasks::succeed(change.control(), ids[0]).await?.result;
                 let unreadable =
-                    |_| CliError::usage("cannot read the result", "use blockctl of the cluster's release");
+                    |_| Failure::usage("cannot read the result", "use blockctl of the cluster's release");
                 Ok(report(&serde_json::from_value(result).map_err(unreadable)?))
             }
         }
@@ -103,7 +103,7 @@ impl Prune {
         let keep = self.keep.retention();
         if self.volume.is_some() == keep.keeps_all() {
             let fix = "give both, or neither to only free space";
-            return Err(CliError::usage("a volume and the --keep-* options belong together", fix));
+            return Err(Failure::usage("a volume and the --keep-* options belong together", fix));
         }
         let control = context.control()?;
         let repository = self.choice.resolve(&control).await?;

@@ -13,7 +13,7 @@ pub mod tasks;
 
 use crate::commands::volume;
 use crate::context::Context;
-use crate::error::{CliError, Result};
+use crate::error::{Failure, Result};
 use crate::output::{Output, list, text_if};
 use crate::progress::Progress;
 use access::Choice;
@@ -158,7 +158,7 @@ impl Create {
             let (name, snapshot) =
                 name.split_once('@').map_or((&**name, None), |(name, snapshot)| (name, Some(snapshot)));
             if self.group && snapshot.is_some() {
-                return Err(CliError::usage(
+                return Err(Failure::usage(
                     "--group takes new snapshots",
                     "give only volumes, or omit --group",
                 ));

@@ -6,7 +6,7 @@ use super::repositories::when;
 use super::tasks::{self, Waiting};
 use super::{Keep, Limit, collect_backups};
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::output::{Output, ago, count, details, list, now_ms, table, text_if};
 use crate::values;
 use api::v1;
@@ -86,7 +86,7 @@ async fn run(context: &Context, name: &str, waiting: Waiting) -> Result<Output> 
             records::policy_run(&own.into_iter().collect(), &policy, &state.volumes, now_ms());
         return match tasks::submit(context, &change, commit, works).await {
             // A daemon has just started a run or a drill.
-            Err(error) if error.code == 2810 => continue,
+            Err(error) if error.code == ErrorCode::RECORD_CHANGED => continue,
             Err(error) => Err(error),
             Ok(None) => Ok(change.preview()),
             Ok(Some(ids)) if waiting.no_wait => Ok(tasks::started(&ids)),
@@ -166,7 +166,7 @@ impl Create {
         let keep =
             Some(self.keep.retention()).filter(|keep| !keep.keeps_all()).or(preset.map(|preset| preset.keep));
         let Some((schedule, keep)) = schedule.zip(keep) else {
-            return Err(CliError::usage("the policy has no retention", "add --preset, or a --keep-* option"));
+            return Err(Failure::usage("the policy has no retention", "add --preset, or a --keep-* option"));
         };
         let (freeze, thaw) = (self.freeze.clone(), self.thaw.clone());
         let has_hooks = freeze.is_some() || thaw.is_some();
@@ -191,8 +191,12 @@ impl Create {
         let (repository, state) = (self.choice.resolve(&control).await?, State::fetch(&control).await?);
         let version = state.records.version::<Policy>(name);
         if version != 0 && !self.replace {
-            return Err(CliError::new(2834, exit::CONFLICT, format!("backup policy {name} already exists"))
-                .fix("add --replace, or choose another name"));
+            return Err(Failure::new(
+                ErrorCode::UNKNOWN_BACKUP_POLICY,
+                format!("backup policy {name} already exists"),
+            )
+            .with_exit(exit::CONFLICT)
+            .fix("add --replace, or choose another name"));
         }
         let repository_version = state.records.version::<RepositoryConfig>(&repository);
         let policy = self.policy(repository, now_ms())?;
@@ -241,7 +245,7 @@ impl State {
 
     fn policy(&self, name: &str) -> Result<Stored<Policy>> {
         self.records.get(name).ok_or_else(|| {
-            CliError::new(2834, exit::NOT_FOUND, format!("backup policy {name} does not exist"))
+            Failure::new(ErrorCode::UNKNOWN_BACKUP_POLICY, format!("backup policy {name} does not exist"))
                 .fix("blockctl backup policy list")
         })
     }

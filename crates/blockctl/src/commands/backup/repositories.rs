@@ -3,7 +3,7 @@
 use super::access::{self, Access};
 use super::tasks;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::output::{Output, ago, count, details, list, now_ms, table, text_if};
 use backup::tiers::{StandbySource, Tier, TierConfig};
 use backup::{
@@ -110,9 +110,13 @@ impl Add {
         let (config, mut secret) = self.access.load(url)?;
         let change = context.change(&format!("add repository {name} at {url}"))?;
         if let Some(existing) = records::get::<RepositoryConfig>(change.control(), name).await? {
-            return Err(CliError::new(2836, exit::CONFLICT, format!("repository {name} already exists"))
-                .cause(format!("it is at {}", existing.value.url))
-                .fix("choose another name"));
+            return Err(Failure::new(
+                ErrorCode::REPOSITORY_IN_USE,
+                format!("repository {name} already exists"),
+            )
+            .with_exit(exit::CONFLICT)
+            .cause(format!("it is at {}", existing.value.url))
+            .fix("choose another name"));
         }
         let is_new_key = secret.key.is_empty();
         if is_new_key {
@@ -202,7 +206,7 @@ async fn remove(context: &Context, name: &str) -> Result<Output> {
     let (config, records) = (access::fetch(&control, name).await?, records::read(&control, "").await?);
     let users = users(&records, name);
     if !users.is_empty() {
-        return Err(CliError::new(2836, exit::STATE, format!("repository {name} is in use"))
+        return Err(Failure::new(ErrorCode::REPOSITORY_IN_USE, format!("repository {name} is in use"))
             .cause(format!("it is needed by {}", list(&users)))
             .fix("delete its policies and standbys, recall its cold volumes, unset its tier, and wait for its jobs"));
     }

@@ -5,7 +5,7 @@ use super::tasks::{self, Waiting};
 use super::{Limit, with_progress};
 use crate::change::check_creatable;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::output::{Output, text_if};
 use crate::values;
 use api::v1;
@@ -63,9 +63,13 @@ impl Restore {
         let repository = self.source.choice.resolve(change.control()).await?;
         let volumes = change.control().call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
         if volumes.iter().any(|existing| existing.name == volume) {
-            return Err(CliError::new(2826, exit::CONFLICT, format!("volume {volume} already exists"))
-                .cause("a restore never overwrites a volume")
-                .fix("restore under another name, and then rename the volumes"));
+            return Err(Failure::new(
+                ErrorCode::UNUSABLE_RESTORE_TARGET,
+                format!("volume {volume} already exists"),
+            )
+            .with_exit(exit::CONFLICT)
+            .cause("a restore never overwrites a volume")
+            .fix("restore under another name, and then rename the volumes"));
         }
         let properties = values::unique_keys(&self.set)?.into_iter().collect();
         let work = RestoreWork {
@@ -81,7 +85,7 @@ impl Restore {
 
     async fn write_file(&self, context: &Context, path: &Path) -> Result<Output> {
         let file = path.display();
-        check_creatable(path).map_err(|error| CliError::io(&file, &error))?;
+        check_creatable(path).map_err(|error| Failure::io(&file, &error))?;
         let repository = self.source.open(context).await?;
         let backup =
             repository::cluster::entry(&repository::cluster::find(&repository, &self.backup).await?, false);

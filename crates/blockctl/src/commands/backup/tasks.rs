@@ -2,29 +2,15 @@
 
 use crate::change::Change;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::output::{Output, ago, list, text_if};
 use crate::progress::Progress;
-use backup::{DaemonStatus, Failure, Task, TaskId, TaskState, Work};
+use backup::{DaemonStatus, Task, TaskId, TaskState, Work};
 use client::control::{Control, ControlError, Rpc};
 use client::records::{self, Commit};
 use proto::text::{format_duration, format_size};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
-
-impl From<Failure> for CliError {
-    fn from(failure: Failure) -> CliError {
-        CliError::new(failure.code, failure.exit.max(exit::FAILURE), failure.message)
-            .cause(failure.cause)
-            .fix(failure.fix)
-    }
-}
-
-impl From<repository::Error> for CliError {
-    fn from(error: repository::Error) -> CliError {
-        repository::cluster::failure(&error).into()
-    }
-}
 
 /// The option of every command that starts tasks.
 #[derive(clap::Args, Clone, Copy, Debug, Default)]
@@ -51,7 +37,7 @@ pub async fn submit(
             Some(dir) => format!("blockctl --dir {} dev up --backup", dir.display()),
             None => "on each node: systemctl start blockd-backup".into(),
         };
-        return Err(CliError::new(2835, exit::PRECONDITION, "no node runs the backup daemon").fix(fix));
+        return Err(Failure::new(ErrorCode::NO_BACKUP_DAEMON, "no node runs the backup daemon").fix(fix));
     }
     if context.dry_run {
         return commit(change, &with).await.map(|()| None);
@@ -118,15 +104,14 @@ pub async fn succeed(control: &Control, id: TaskId) -> Result<Task> {
     let task = task.map_err(|error| error.cause(format!("job {id} may still be running")))?;
     match (task.state, &task.failure) {
         (TaskState::Done, _) => Ok(task),
-        (_, Some(failure)) => Err(failure.clone().into()),
-        (_, None) => {
-            Err(CliError::new(2832, exit::FAILURE, format!("job {id} was cancelled")).fix("blockctl events"))
-        }
+        (_, Some(failure)) => Err(failure.clone()),
+        (_, None) => Err(Failure::new(ErrorCode::TASK_INTERRUPTED, format!("job {id} was cancelled"))
+            .fix("blockctl events")),
     }
 }
 
-fn unknown(id: TaskId) -> CliError {
-    CliError::new(2833, exit::NOT_FOUND, format!("job {id} does not exist"))
+fn unknown(id: TaskId) -> Failure {
+    Failure::new(ErrorCode::UNKNOWN_TASK, format!("job {id} does not exist"))
         .cause("jobs are forgotten some time after they have ended")
         .fix("blockctl job list")
 }
@@ -142,8 +127,8 @@ fn progress_text(task: &Task) -> String {
 fn reason(task: &Task) -> String {
     match &task.failure {
         _ if task.cancel && !task.state.has_ended() => "it is being cancelled".into(),
-        Some(failure) if task.state.has_ended() => failure.to_string(),
-        Some(failure) => format!("an earlier attempt failed: {failure}"),
+        Some(failure) if task.state.has_ended() => failure.summary(),
+        Some(failure) => format!("an earlier attempt failed: {}", failure.summary()),
         None => String::new(),
     }
 }
@@ -175,7 +160,7 @@ fn to_json(task: &Task) -> Value {
         "done_bytes": task.done_bytes, "total_bytes": task.total_bytes, "reason": reason(task),
         "left_bytes": task.total_bytes.saturating_sub(task.done_bytes), "left_seconds": null, "left_replicas": 0,
         "node": task.node, "attempts": task.claims, "message": task.message, "result": task.result,
-        "error": task.failure.as_ref().map(|failure| format!("E{}", failure.code)),
+        "error": task.failure.as_ref().map(|failure| failure.code.to_string()),
     })
 }
 
@@ -212,7 +197,7 @@ pub async fn wait(control: &Control, id: TaskId, timeout: Duration) -> Result<Ou
     let task = follow(control, id, timeout).await?;
     if !task.state.has_ended() {
         let message = format!("job {id} is still running after {}", format_duration(timeout));
-        return Err(CliError::new(1924, exit::STATE, message)
+        return Err(Failure::new(ErrorCode::JOB_TIMEOUT, message)
             .cause(summary(&task))
             .fix(format!("blockctl job wait {id}")));
     }
@@ -230,7 +215,8 @@ pub async fn cancel(context: &Context, id: TaskId) -> Result<Output> {
     let task = records::task(change.control(), id).await?.ok_or_else(|| unknown(id))?;
     commit(&change, &Commit::new()).await?;
     if task.state.has_ended() || !(context.dry_run || records::cancel(change.control(), id).await?) {
-        return Err(CliError::new(2833, exit::STATE, format!("job {id} has already ended"))
+        return Err(Failure::new(ErrorCode::UNKNOWN_TASK, format!("job {id} has already ended"))
+            .with_exit(exit::STATE)
             .fix(format!("blockctl job show {id}")));
     }
     Ok(change.report(Output::message("job.cancel/1", format!("Cancelled job {id}"))))

@@ -2,7 +2,7 @@
 
 use crate::change::Change;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, list, table};
 use crate::values;
 use api::v1::{self, RotationStep};
@@ -117,9 +117,12 @@ impl RotateCa {
                               already be locked out"
                     }
                 };
-                return Err(CliError::new(2106, exit::STATE, "the rotation is waiting for some daemons")
-                    .cause(format!("no confirmation from {}{effect}", list(&state.behind)))
-                    .fix("start or remove them and run the command again, or add --force"));
+                return Err(Failure::new(
+                    ErrorCode::ROTATION_WAITING,
+                    "the rotation is waiting for some daemons",
+                )
+                .cause(format!("no confirmation from {}{effect}", list(&state.behind)))
+                .fix("start or remove them and run the command again, or add --force"));
             }
         }
         let v1::RotateCaResponse { behind, fingerprint } = state;

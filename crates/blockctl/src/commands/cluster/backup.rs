@@ -13,7 +13,7 @@
 use crate::change::check_creatable;
 use crate::commands::key;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::output::{Output, ago};
 use api::v1;
 use api::v1::backup_part::Part;
@@ -38,8 +38,6 @@ const TRAILER_BYTES: u64 = 12;
 const HEADER_BYTES_MAX: u64 = 4096;
 /// The time that a metad may take to load the state and become the leader.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(300);
-/// The error code with which metad refuses a request until the cluster has its feature level.
-const LEVEL_TOO_LOW: u32 = 1169;
 /// The time that a recovered cluster may take to get its feature level.
 const LEVEL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -77,11 +75,11 @@ impl Backup {
         let (path, file) = (&self.file, self.file.display());
 
         if path.exists() {
-            return Err(CliError::new(1926, exit::CONFLICT, format!("{file} already exists"))
+            return Err(Failure::new(ErrorCode::FILE_EXISTS, format!("{file} already exists"))
                 .cause("a backup never overwrites a file")
                 .fix("choose another path"));
         }
-        let io_error = |error| CliError::io(&file, &error);
+        let io_error = |error| Failure::io(&file, &error);
         let request = v1::BackupRequest { allow_stale: self.allow_stale };
         let mut parts = context.control()?.call(request, Rpc::backup).await?;
         if let Some(output) = context.preview(&format!("back up the cluster's metadata to {file}")) {
@@ -107,9 +105,12 @@ impl Backup {
 
 /// Writes the backup that metad streams to `path`, verifies metad's checksum, and flushes the file.
 async fn download(path: &Path, parts: &mut tonic::Streaming<v1::BackupPart>) -> Result<Header> {
-    let io_error = |error| CliError::io(path.display(), &error);
+    let io_error = |error| Failure::io(path.display(), &error);
     let failed = |cause: &str| {
-        CliError::new(1909, exit::FAILURE, "the backup failed").cause(cause).fix("run the command again")
+        Failure::new(ErrorCode::TIMEOUT, "the backup failed")
+            .with_exit(exit::FAILURE)
+            .cause(cause)
+            .fix("run the command again")
     };
     let mut next = async || match parts.message().await {
         Ok(Some(message)) => message.part.ok_or_else(|| failed("metad sent an empty message")),
@@ -161,10 +162,10 @@ struct BackupFile {
 impl BackupFile {
     /// Reads the entire file and checks its format, length and checksum.
     fn verify(path: &Path) -> Result<BackupFile> {
-        let io_error = |error| CliError::io(path.display(), &error);
+        let io_error = |error| Failure::io(path.display(), &error);
         let invalid = |cause: &str| {
             let message = format!("{} is not a valid backup", path.display());
-            CliError::new(1925, exit::FAILURE, message).cause(cause).fix("use another backup")
+            Failure::new(ErrorCode::INVALID_METADATA_BACKUP, message).cause(cause).fix("use another backup")
         };
         let mut file = BufReader::new(File::open(path).map_err(io_error)?);
         let size = file.get_ref().metadata().map_err(io_error)?.len();
@@ -297,7 +298,7 @@ impl RecoverFromDrives {
         let Some(restored) = restored else { return Ok(change.preview()) };
         let Some(export) = export else { return Ok(report(&restored, next)) };
         let imported = import_keys(change.control(), export).await.map_err(|error| {
-            CliError::from(error)
+            Failure::from(error)
                 .cause("the cluster was recovered without its keys, so do not repeat this command")
                 .fix(format!("correct that, and run `blockctl key import`. {next}"))
         })?;
@@ -316,7 +317,8 @@ async fn import_keys(
     loop {
         match control.call(export.clone(), Rpc::import_keys).await {
             Err(ControlError::Refused(detail))
-                if detail.code == LEVEL_TOO_LOW && start.elapsed() < LEVEL_TIMEOUT =>
+                if detail.error_code() == ErrorCode::FEATURE_LEVEL_TOO_LOW
+                    && start.elapsed() < LEVEL_TIMEOUT =>
             {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -336,7 +338,7 @@ fn confirm_cluster_id(context: &Context, id: &str) -> Result<()> {
         _ => (format!("{} holds no credential of a node", dir.display()), "check the ID and add --offline"),
     };
     let message = format!("no node confirms the cluster ID {id}; nothing was changed");
-    Err(CliError::new(1784, exit::PRECONDITION, message).cause(cause).fix(fix))
+    Err(Failure::new(ErrorCode::CLUSTER_ID_UNCONFIRMED, message).cause(cause).fix(fix))
 }
 
 const WARNING: &str = "(the previous metads must never be started again)";
@@ -378,12 +380,20 @@ mod tests {
         let backup = verify(&intact).unwrap();
         assert_eq!((backup.state_length, backup.header.applied), (3000, 9));
         for len in [0, 10, 100, intact.len() - 1] {
-            assert_eq!(verify(&intact[..len]).err().unwrap().code, 1925, "truncated to {len}");
+            assert_eq!(
+                verify(&intact[..len]).err().unwrap().code,
+                ErrorCode::INVALID_METADATA_BACKUP,
+                "truncated to {len}"
+            );
         }
         for offset in [intact.len() / 2, intact.len() - 14, intact.len() - 1] {
             let mut corrupt = intact.clone();
             corrupt[offset] ^= 1;
-            assert_eq!(verify(&corrupt).err().unwrap().code, 1925, "bit flipped at {offset}");
+            assert_eq!(
+                verify(&corrupt).err().unwrap().code,
+                ErrorCode::INVALID_METADATA_BACKUP,
+                "bit flipped at {offset}"
+            );
         }
         let newer = header.replace("\"blockd_backup\":1", "\"blockd_backup\":2") + "\n";
         assert!(verify(newer.as_bytes()).err().unwrap().cause.contains("this blockctl supports"));

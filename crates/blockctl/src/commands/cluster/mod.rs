@@ -12,7 +12,7 @@ pub use events::Events;
 use super::job;
 use crate::change::Change;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::host::enroll;
 use crate::output::{Output, list, table};
 use crate::values;
@@ -186,7 +186,8 @@ impl Config {
         if let Some(key) = key {
             let known: Vec<String> = settings.iter().map(|setting| setting.key.clone()).collect();
             if !known.contains(&key) {
-                return Err(CliError::new(1004, exit::NOT_FOUND, format!("unknown setting \"{key}\""))
+                return Err(Failure::new(ErrorCode::UNKNOWN_SETTING, format!("unknown setting \"{key}\""))
+                    .with_exit(exit::NOT_FOUND)
                     .cause(format!("the settings are {}", list(&known)))
                     .fix("blockctl cluster config get"));
             }

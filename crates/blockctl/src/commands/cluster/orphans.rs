@@ -4,7 +4,7 @@
 //! is identified by its branch ID, such as `b12`, because its name may be taken.
 
 use crate::context::Context;
-use crate::error::{CliError, Result};
+use crate::error::{Failure, Result};
 use crate::output::{Output, drive_id, lasting, table};
 use api::v1;
 use client::control::{Rpc, request_id};
@@ -74,7 +74,7 @@ impl Discard {
 fn parse_branch(text: &str) -> Result<u64> {
     text.strip_prefix('b').unwrap_or(text).parse().map_err(|_| {
         let fix = "use an ID such as b12 from blockctl cluster orphans";
-        CliError::usage(format!("\"{text}\" is not the ID of a found volume"), fix)
+        Failure::usage(format!("\"{text}\" is not the ID of a found volume"), fix)
     })
 }
 

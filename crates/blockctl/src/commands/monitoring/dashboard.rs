@@ -1,7 +1,7 @@
 //! `blockctl dashboard`.
 
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, table, text_if};
 use api::v1;
 use client::control::Rpc;
@@ -79,7 +79,7 @@ fn sites(own: &v1::MetadInfo, mut metads: Vec<v1::MetadSample>) -> Vec<v1::Metad
     metads
 }
 
-fn unavailable(own: &v1::MetadInfo, message: &str) -> CliError {
+fn unavailable(own: &v1::MetadInfo, message: &str) -> Failure {
     let (cause, fix) = if own.cluster.is_empty() {
         ("the metad belongs to no cluster".into(), "run `blockctl cluster init` or `cluster join` first")
     } else if own.authorities_pem.is_empty() {
@@ -93,5 +93,5 @@ fn unavailable(own: &v1::MetadInfo, message: &str) -> CliError {
             "check `web_address` in metad.toml and the metad's log, then restart the metad",
         )
     };
-    CliError::new(2602, exit::PRECONDITION, message).cause(cause).fix(fix)
+    Failure::new(ErrorCode::NO_DASHBOARD, message).cause(cause).fix(fix)
 }

@@ -3,7 +3,7 @@
 //! The path of such a URL is often a secret, so no output contains it.
 
 use crate::context::Context;
-use crate::error::{CliError, Result};
+use crate::error::{Failure, Result};
 use crate::output::{Output, details};
 use api::v1;
 use client::control::{Control, Rpc, request_id};
@@ -64,12 +64,12 @@ impl Command {
 async fn set(context: &Context, mut url: String) -> Result<Output> {
     if url == "-" {
         url.clear();
-        std::io::stdin().read_line(&mut url).map_err(|error| CliError::io("standard input", &error))?;
+        std::io::stdin().read_line(&mut url).map_err(|error| Failure::io("standard input", &error))?;
     }
     // metad would take an empty URL, as from an unset shell variable, for a removal.
     if url.trim().is_empty() {
         let fix = "give an http or https URL, or run: blockctl webhook remove";
-        return Err(CliError::usage("the URL of the webhook is empty", fix));
+        return Err(Failure::usage("the URL of the webhook is empty", fix));
     }
     let change = context.change("set the webhook")?;
     let request = v1::SetWebhookRequest { url: url.trim().into(), request_id: request_id() };

@@ -4,7 +4,7 @@ use super::invalid;
 use crate::commands::backup::access;
 use crate::commands::backup::tasks::{self, Waiting};
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, ago, approximate_duration, list, now_ms, table};
 use crate::values;
 use api::v1;
@@ -178,7 +178,7 @@ pub fn describe(rule: &Rule) -> String {
 
 async fn fetch_rule(control: &Control, name: &str) -> Result<Stored<Rule>> {
     let missing = || {
-        CliError::new(1007, exit::NOT_FOUND, format!("No such rule: {name}"))
+        Failure::new(ErrorCode::NOT_FOUND, format!("No such rule: {name}"))
             .fix("blockctl lifecycle rule list")
     };
     records::get(control, name).await?.ok_or_else(missing)
@@ -253,7 +253,7 @@ impl Run {
             let time = now_ms() + self.later.map_or(0, values::millis);
             return Ok(preview(&tiers::plan(control, self.rule.as_deref(), time).await?));
         } else if self.rule.is_some() || self.later.is_some() {
-            return Err(CliError::usage("--rule and --in are only for a dry run", "add --dry-run"));
+            return Err(Failure::usage("--rule and --in are only for a dry run", "add --dry-run"));
         }
         let run =
             tasks::run(context, &change, "lifecycle.run/1", Work::Tier(TierWork::Lifecycle), self.waiting)

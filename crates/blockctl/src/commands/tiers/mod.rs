@@ -7,7 +7,7 @@ use super::backup::access;
 use super::backup::tasks::{self, Waiting};
 use super::job;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, now_ms, table, text_if};
 use api::v1;
 use backup::Work;
@@ -86,7 +86,7 @@ impl Command {
             Command::Recall { volume, abandon, waiting } => {
                 let inventory = Inventory::fetch(&context.control()?).await?;
                 if !needs_recall(&inventory, find(&inventory, &volume)?) {
-                    return Err(CliError::new(2856, exit::STATE, format!("volume {volume} is not cold"))
+                    return Err(Failure::new(ErrorCode::NOT_COLD, format!("volume {volume} is not cold"))
                         .fix("blockctl tier list --volumes"));
                 }
                 let change = match abandon {
@@ -131,8 +131,8 @@ pub fn parse_price(text: &str) -> std::result::Result<f64, &'static str> {
 }
 
 /// Returns the error for settings of a tier or a rule that are not valid.
-pub fn invalid(message: String, fix: impl Into<String>) -> CliError {
-    CliError::new(2853, exit::USAGE, message).fix(fix)
+pub fn invalid(message: String, fix: impl Into<String>) -> Failure {
+    Failure::new(ErrorCode::INVALID_TIER_OR_RULE, message).fix(fix)
 }
 
 impl Set {
@@ -175,8 +175,7 @@ async fn check_location(control: &Control, inventory: &Inventory, tier: Tier, lo
         .iter()
         .all(|pool| pool.name != location)
     {
-        Err(CliError::new(1007, exit::NOT_FOUND, format!("No such pool: {location}"))
-            .fix("blockctl pool list"))
+        Err(Failure::new(ErrorCode::NOT_FOUND, format!("No such pool: {location}")).fix("blockctl pool list"))
     } else if inventory.config(other).is_some_and(|config| config.location == location) {
         Err(invalid(
             format!("pool {location} is the {other} tier"),
@@ -188,9 +187,8 @@ async fn check_location(control: &Control, inventory: &Inventory, tier: Tier, lo
 }
 
 fn find<'a>(inventory: &'a Inventory, name: &str) -> Result<&'a v1::VolumeSummary> {
-    let missing = || {
-        CliError::new(1007, exit::NOT_FOUND, format!("No such volume: {name}")).fix("blockctl volume list")
-    };
+    let missing =
+        || Failure::new(ErrorCode::NOT_FOUND, format!("No such volume: {name}")).fix("blockctl volume list");
     inventory.volumes.iter().find(|volume| volume.name == name).ok_or_else(missing)
 }
 
@@ -203,7 +201,7 @@ async fn move_volume(context: &Context, name: String, tier: Tier, waiting: Waiti
     let inventory = Inventory::fetch(change.control()).await?;
     let volume = find(&inventory, &name)?;
     let (current, bytes) = inventory.placement(volume);
-    let unavailable = |cause| CliError::new(2854, exit::PRECONDITION, cause).fix("blockctl tier list");
+    let unavailable = |cause| Failure::new(ErrorCode::TIER_UNAVAILABLE, cause).fix("blockctl tier list");
     let config = match inventory.config(tier) {
         Some(config) if current == Some(tier) => config,
         _ => inventory.admit(tier, bytes).map_err(unavailable)?,
@@ -211,7 +209,7 @@ async fn move_volume(context: &Context, name: String, tier: Tier, waiting: Waiti
     if tier == Tier::Cold {
         if let Some(detail) = client::tiers::check_unneeded(change.control(), &name).await? {
             let fix = "detach the volume, flatten or delete its clones, and wait until none of its snapshots is protected";
-            return Err(CliError::new(2855, exit::STATE, format!("volume {name} cannot go cold"))
+            return Err(Failure::new(ErrorCode::CANNOT_GO_COLD, format!("volume {name} cannot go cold"))
                 .cause(detail.message)
                 .fix(fix));
         }

@@ -6,7 +6,7 @@ use crate::commands::backup::listing::catalogs;
 use crate::commands::backup::tasks::{self, Waiting};
 use crate::commands::volume::select::describe;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, ago, approximate_duration, list, now_ms, table, text_if};
 use crate::values;
 use api::v1;
@@ -134,7 +134,8 @@ impl Add {
         let mut existing = Vec::new();
         for name in &names {
             let refusal = |cause: String| {
-                CliError::new(2851, exit::STATE, format!("volume {name} cannot be a standby")).cause(cause)
+                Failure::new(ErrorCode::CANNOT_BE_STANDBY, format!("volume {name} cannot be a standby"))
+                    .cause(cause)
             };
             let volume = volumes.iter().find(|volume| volume.name == *name);
             let mut standby = match records.value::<Standby>(name) {
@@ -219,7 +220,7 @@ fn select(records: &Records, names: &[String]) -> Result<Vec<Stored<Standby>>> {
     if unknown.is_some() || standbys.is_empty() {
         let message =
             unknown.map_or("the cluster has no standbys".into(), |name| format!("no standby matches {name}"));
-        return Err(CliError::new(2850, exit::NOT_FOUND, message).fix("blockctl standby list"));
+        return Err(Failure::new(ErrorCode::NOT_A_STANDBY, message).fix("blockctl standby list"));
     }
     standbys
         .retain(|standby| names.is_empty() || names.iter().any(|name| matches_pattern(name, &standby.name)));

@@ -1,6 +1,6 @@
 //! `blockctl volume attach` and `detach`, which manage the vhost-user-blk sockets of this host.
 
-use crate::admin::LocalNode;
+use crate::admin::{self, LocalNode};
 use crate::context::Context;
 use crate::error::Result;
 use crate::output::{Output, table, text_if};
@@ -44,7 +44,12 @@ impl Attach {
         let mut blockd = BlockdDevicesClient::new(self.node.connect(context).await?);
         let Some(volume) = self.volume else {
             return Ok(format_list(
-                &blockd.list_vhost_user(v1::ListVhostUserRequest {}).await?.into_inner().exports,
+                &blockd
+                    .list_vhost_user(v1::ListVhostUserRequest {})
+                    .await
+                    .map_err(admin::failure)?
+                    .into_inner()
+                    .exports,
             ));
         };
         let action = format!("create a vhost-user-blk socket for volume {volume}");
@@ -55,7 +60,8 @@ impl Attach {
         };
         let response =
             blockd.attach_vhost_user(dry_run::request(request, context.dry_run.then_some(0))).await;
-        Ok(dry_run::outcome(response)?
+        Ok(dry_run::outcome(response)
+            .map_err(admin::failure)?
             .get_ref()
             .as_ref()
             .map_or_else(|| Output::dry_run(&action), format_usage))
@@ -155,7 +161,7 @@ impl Detach {
             dry_run::request(v1::DetachVhostUserRequest { volume, force }, context.dry_run.then_some(0));
         let response =
             BlockdDevicesClient::new(node.connect(context).await?).detach_vhost_user(request).await;
-        Ok(match dry_run::outcome(response)?.into_inner() {
+        Ok(match dry_run::outcome(response).map_err(admin::failure)?.into_inner() {
             Some(_) => Output::message("volume.detach/1", format!("Removed {object}")),
             None => Output::dry_run(&format!("remove {object}")),
         })

@@ -3,7 +3,7 @@
 use crate::admin::{self, LocalNode};
 use crate::commands::runtime;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, exact_size, table, text_if};
 use api::v1::{self, ErrorDetail};
 use client::control::Rpc;
@@ -101,7 +101,7 @@ impl Map {
             published: None,
             target,
             link_dir: std::path::absolute(link_dir)
-                .map_err(|error| CliError::io(LINK_DIR_VARIABLE, &error))?,
+                .map_err(|error| Failure::io(LINK_DIR_VARIABLE, &error))?,
         })
     }
 }
@@ -208,36 +208,35 @@ impl Unmap {
 }
 
 /// Describes the failure of `verb`, such as `map`, for `name`.
-fn convert(error: Error, verb: &str, name: &str) -> CliError {
+fn convert(error: Error, verb: &str, name: &str) -> Failure {
     let (message, cause) = (format!("cannot {verb} {name}"), error.to_string());
-    let new = |code, exit| CliError::new(code, exit, &message).cause(&cause);
+    let new = |code| Failure::new(code, &message).cause(&cause);
     let force = format!("blockctl volume unmap {name} --force");
     match error {
-        Error::Io { path, source } => CliError::io(path.display(), &source),
-        Error::InvalidName => new(1006, exit::USAGE).fix("give the name of a volume, or VOLUME@SNAPSHOT"),
-        Error::NotMapped => new(2401, exit::NOT_FOUND).fix("blockctl volume map --list"),
+        Error::Io { path, source } => Failure::io(path.display(), &source),
+        Error::InvalidName => {
+            new(ErrorCode::INVALID_NAME).fix("give the name of a volume, or VOLUME@SNAPSHOT")
+        }
+        Error::NotMapped => new(ErrorCode::NOT_MAPPED).fix("blockctl volume map --list"),
         Error::NotCreated(Problem::Refused { code, exit_code, message, cause, fix }) => {
-            ErrorDetail { code, exit_code, message, cause, fix, leader: None }.into()
+            ErrorDetail { code: code.number(), exit_code, message, cause, fix, leader: None }.into()
         }
-        Error::NotCreated(Problem::Other(_)) => {
-            new(2402, exit::PRECONDITION).fix("run the command as root, with a --method that this kernel has")
-        }
-        Error::Broken { .. } => new(2403, exit::STATE)
+        Error::NotCreated(Problem::Other(_)) => new(ErrorCode::DEVICE_NOT_CREATED)
+            .fix("run the command as root, with a --method that this kernel has"),
+        Error::Broken { .. } => new(ErrorCode::DEVICE_FAILED)
             .fix(format!("stop the device's users, run `blockctl volume unmap {name}`, and map it again")),
         Error::OtherOptions(_) => {
-            new(2409, exit::CONFLICT).fix(format!("run `blockctl volume unmap {name}`, and map it again"))
+            new(ErrorCode::DEVICE_EXISTS).fix(format!("run `blockctl volume unmap {name}`, and map it again"))
         }
-        Error::InUse { .. } => {
-            new(2404, exit::STATE).fix("release the device first; with --force, its users get I/O errors")
-        }
-        Error::NotFlushed { .. } => new(2406, exit::STATE).fix(format!(
+        Error::InUse { .. } => new(ErrorCode::DEVICE_IN_USE)
+            .fix("release the device first; with --force, its users get I/O errors"),
+        Error::NotFlushed { .. } => new(ErrorCode::DEVICE_NOT_FLUSHED).fix(format!(
             "check that blockd and the volume work, or give up unflushed writes with `{force}`"
         )),
-        Error::Unfinished { log, .. } => {
-            new(2407, exit::FAILURE).fix(format!("check that blockd and the volume work, and see {log}"))
-        }
+        Error::Unfinished { log, .. } => new(ErrorCode::DEVICE_TIMEOUT)
+            .fix(format!("check that blockd and the volume work, and see {log}")),
         Error::Persistence(_) => {
-            new(2408, exit::PRECONDITION).fix("install the blockd package, or omit --persistent")
+            new(ErrorCode::MAPPING_NOT_SAVED).fix("install the blockd package, or omit --persistent")
         }
     }
 }
@@ -271,9 +270,8 @@ impl LocalDevices {
             return Ok(());
         };
         let (volume, device) = (&self.volume, device(status).unwrap_or_default());
-        Err(CliError::new(
-            2405,
-            exit::PRECONDITION,
+        Err(Failure::new(
+            ErrorCode::DEVICE_NOT_RESIZED,
             format!("cannot resize volume {volume} while it is mapped"),
         )
         .cause(format!("{} is a ublk device, which Linux can resize only since 6.16", device.display()))
@@ -284,7 +282,7 @@ impl LocalDevices {
     pub fn wait_for_size(&self, size: u64) -> Result<()> {
         self.mappings.iter().try_for_each(|(mapping, _)| mapping.wait_for_size(size)).map_err(|error| {
             let message = format!("volume {} was resized, but its device on this host was not", self.volume);
-            CliError { message, ..convert(error, "resize", &self.volume) }
+            Failure { message, ..convert(error, "resize", &self.volume) }
         })
     }
 }

@@ -10,7 +10,7 @@ use crate::change::Change;
 use crate::commands::backup::tasks::{self, Waiting};
 use crate::commands::snapshot::{SEAL_TIMEOUT, time_suffix};
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::output::{Format, Output, ago, count, list, table, text_if};
 use crate::values::SnapshotName;
 use api::v1;
@@ -172,8 +172,8 @@ fn overview(name: &str, findings: &[String], points: &[Point]) -> String {
     format!("Volume {name}:\n{findings}\n{listing}{}", text_if(older > 0, format!("\n... and {older} older")))
 }
 
-fn cannot(name: &str, cause: impl AsRef<str>, fix: impl Into<String>) -> CliError {
-    CliError::new(2858, exit::STATE, format!("volume {name} was not recovered")).cause(cause).fix(fix)
+fn cannot(name: &str, cause: impl AsRef<str>, fix: impl Into<String>) -> Failure {
+    Failure::new(ErrorCode::NOT_RECOVERED, format!("volume {name} was not recovered")).cause(cause).fix(fix)
 }
 
 impl Recover {
@@ -197,7 +197,7 @@ impl Recover {
                 let mut typed = String::new();
                 std::io::stdin()
                     .read_line(&mut typed)
-                    .map_err(|error| CliError::io("the terminal", &error))?;
+                    .map_err(|error| Failure::io("the terminal", &error))?;
                 if typed.trim().is_empty() {
                     return Ok(Output::message("volume.recover/1", "Nothing was changed".into()));
                 }
@@ -347,10 +347,14 @@ async fn validate(context: &Context, name: &str) -> Result<String> {
     if report.exit == 0 {
         return Ok(report.text);
     }
-    Err(CliError::new(2858, exit::FAILURE, format!("the restored volume {name} has failed its verification"))
-        .cause(report.text.replace('\n', " "))
-        .cause("the previous contents still exist")
-        .fix("recover from another snapshot or backup"))
+    Err(Failure::new(
+        ErrorCode::NOT_RECOVERED,
+        format!("the restored volume {name} has failed its verification"),
+    )
+    .with_exit(exit::FAILURE)
+    .cause(report.text.replace('\n', " "))
+    .cause("the previous contents still exist")
+    .fix("recover from another snapshot or backup"))
 }
 
 /// Gives the volume `restored` the name and the snapshot policies of `volume`. Returns what it does not inherit.

@@ -4,7 +4,7 @@ use super::map::LocalDevices;
 use super::wait::{READY_TIMEOUT, wait_until_ready};
 use crate::commands::job;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, exact_size};
 use crate::values;
 use api::v1;
@@ -133,7 +133,7 @@ async fn reconnect_clients(control: &Control, volume: &str) -> Result<()> {
     while !control.call(request.clone(), Rpc::reconnect_volume).await?.reached {
         if start.elapsed() > READY_TIMEOUT {
             let message = format!("volume {volume} was resized, but its clients were not disconnected");
-            return Err(CliError::new(1212, exit::STATE, message)
+            return Err(Failure::new(ErrorCode::VOLUME_TIMEOUT, message)
                 .cause("its session has not applied the new size yet")
                 .fix(format!("blockctl volume show {volume}")));
         }

@@ -1,7 +1,7 @@
 //! `blockctl volume salvage`: runs `blockd salvage` and formats its JSON report.
 
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::output::{Format, Output, table};
 use dev_cluster::sibling_program;
 use proto::text::{format_size, parse_size};
@@ -70,7 +70,7 @@ impl Salvage {
                 "correct the problem in that message; if a drive is in use, stop the blockd that uses it"
             }
         };
-        let result = command.output().map_err(|error| CliError::io("blockd salvage", &error))?;
+        let result = command.output().map_err(|error| Failure::io("blockd salvage", &error))?;
         let Ok(report @ Value::Object(_)) = serde_json::from_slice(&result.stdout) else {
             let messages = String::from_utf8_lossy(&result.stderr);
             let cause = if messages.is_empty() {
@@ -78,7 +78,9 @@ impl Salvage {
             } else {
                 messages.trim()
             };
-            return Err(CliError::new(1946, exit::FAILURE, "nothing was salvaged").cause(cause).fix(fix));
+            return Err(Failure::new(ErrorCode::SALVAGE_FAILED, "nothing was salvaged")
+                .cause(cause)
+                .fix(fix));
         };
         if let Some((volume, file)) = self.volume.as_ref().zip(self.file.as_ref())
             && let Some(output) = context.preview(&format!("salvage volume {volume} to {}", file.display()))

@@ -2,7 +2,7 @@
 
 use crate::commands::definition::Kind;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use api::v1;
 use client::control::Rpc;
 use client::selector::Selector;
@@ -54,7 +54,7 @@ impl Selection {
         let volumes =
             self.volumes(context).await?.into_iter().filter(|volume| volume.retired_name.is_empty());
         let names: Vec<String> = volumes.map(|volume| volume.name).collect();
-        let none = || CliError::new(1007, exit::NOT_FOUND, "No volume matches the selection");
+        let none = || Failure::new(ErrorCode::NOT_FOUND, "No volume matches the selection");
         if names.is_empty() {
             Err(none().fix("blockctl volume list --labels shows the labels"))
         } else {

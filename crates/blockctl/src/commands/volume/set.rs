@@ -3,7 +3,7 @@
 use super::select::{Selection, describe};
 use super::show::fetch;
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, count, table};
 use crate::values;
 use api::v1;
@@ -29,8 +29,11 @@ impl Get {
         let mut all = context.control()?.call(request, Rpc::get_properties).await?.properties;
         let keys: Vec<String> = self.keys.iter().map(|key| key.replace('-', "_")).collect();
         if let Some(key) = keys.iter().find(|key| all.iter().all(|property| property.key != **key)) {
-            return Err(CliError::new(2700, exit::USAGE, format!("A volume has no property {key:?}"))
-                .fix(format!("blockctl volume get {} shows all", self.volume)));
+            return Err(Failure::new(
+                ErrorCode::UNKNOWN_PROPERTY,
+                format!("A volume has no property {key:?}"),
+            )
+            .fix(format!("blockctl volume get {} shows all", self.volume)));
         }
         all.retain(|property| keys.is_empty() || keys.contains(&property.key));
         let json = Value::from_iter(
@@ -52,8 +55,8 @@ struct Targets {
     selection: Selection,
 }
 
-fn usage(message: String) -> CliError {
-    CliError::new(1920, exit::USAGE, message)
+fn usage(message: String) -> Failure {
+    Failure::new(ErrorCode::USAGE, message)
 }
 
 impl Targets {
@@ -221,7 +224,7 @@ mod tests {
         assert_eq!((request.copies, request.min_in_sync), (Some(4), Some(3)));
         assert_eq!(request.config.unwrap().properties, [("grow_up_to".into(), "1T".into())].into());
         for words in ["copies=3 copies=1", "min_in_sync=1 min-in-sync=1", "copies", "copies=many"] {
-            assert_eq!(set(words).unwrap_err().code, 1920, "{words}");
+            assert_eq!(set(words).unwrap_err().code, ErrorCode::USAGE, "{words}");
         }
     }
 }

@@ -4,7 +4,7 @@
 //! command repeats the same request until metad reports that the measurement is finished.
 
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, count, details, list, table, text_if};
 use crate::values;
 use api::v1;
@@ -59,7 +59,7 @@ pub async fn measure(control: &Control, name: &str, timeout: Duration) -> Result
     }
 }
 
-fn timeout_error(space: &v1::VolumeSpace, timeout: Duration) -> CliError {
+fn timeout_error(space: &v1::VolumeSpace, timeout: Duration) -> Failure {
     let message = format!("volume {} is still being measured after {}", space.name, format_duration(timeout));
     let restarts =
         format!("restarted {} because snapshots were created or deleted", count(space.restarts, "time"));
@@ -67,7 +67,7 @@ fn timeout_error(space: &v1::VolumeSpace, timeout: Duration) -> CliError {
         true => "the measurement is queued behind other volumes".to_owned(),
         false => format!("{} of {} done", space.chunks_done, count(space.chunks, "chunk")),
     };
-    let error = CliError::new(1217, exit::FAILURE, message).cause(progress);
+    let error = Failure::new(ErrorCode::MEASURE_TIMEOUT, message).cause(progress);
     error.cause(text_if(space.restarts > 0, restarts)).fix("use a longer --timeout")
 }
 
@@ -196,6 +196,7 @@ impl SnapshotUsage {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proto::exit;
 
     fn measured() -> v1::VolumeSpace {
         let snapshot =

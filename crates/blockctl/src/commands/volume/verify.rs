@@ -4,7 +4,7 @@
 //! maintenance session if there is none, and relays between the command and the session's node.
 
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, count, drive_id};
 use crate::progress::Progress;
 use crate::values;
@@ -92,7 +92,7 @@ impl Verify {
                 progress.report(done, total, || status);
             } else if last_report.elapsed() > SESSION_TIMEOUT {
                 let message = format!("the verification of volume {volume} did not start");
-                return Err(CliError::new(1214, exit::FAILURE, message)
+                return Err(Failure::new(ErrorCode::VERIFY_NOT_STARTED, message)
                     .cause("no node has opened a session for the volume")
                     .fix("blockctl cluster status"));
             }
@@ -128,7 +128,7 @@ impl Verify {
         }
         let timeout = format_duration(self.timeout);
         let message = format!("volume {} is still being verified after {timeout}", self.volume);
-        Err(CliError::new(1213, exit::UNKNOWN_OUTCOME, message).cause(status).fix("use a longer --timeout"))
+        Err(Failure::new(ErrorCode::VERIFY_TIMEOUT, message).cause(status).fix("use a longer --timeout"))
     }
 }
 
@@ -184,6 +184,7 @@ fn format_result(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proto::exit;
 
     fn odd_drive() -> v1::FaultyDrive {
         let node_name = "pve2".into();

@@ -2,7 +2,7 @@
 
 use super::show::{fault_text, fetch, resync_text};
 use crate::context::Context;
-use crate::error::{CliError, Result, exit};
+use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::output::{Output, count};
 use crate::progress::Progress;
 use crate::values;
@@ -62,7 +62,8 @@ pub async fn wait_for(control: &Control, name: &str, state: &str, timeout: Durat
         if start.elapsed() >= timeout {
             let volume = fetch(control, name).await?;
             let message = format!("volume {name} is not {state} after {}", format_duration(timeout));
-            return Err(CliError::new(1212, exit::FAILURE, message)
+            return Err(Failure::new(ErrorCode::VOLUME_TIMEOUT, message)
+                .with_exit(exit::FAILURE)
                 .cause(status_line(&volume))
                 .cause(volume.faults.first().map(fault_text).unwrap_or_default())
                 .fix(format!("blockctl volume show {name}")));

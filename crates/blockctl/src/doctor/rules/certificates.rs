@@ -4,6 +4,7 @@ use super::nodes::show_log;
 use crate::doctor::evidence::Evidence;
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope, Severity};
 use crate::output::{approximate_duration, count, list};
+use proto::health_codes;
 use proto::text::format_date;
 
 /// How long before its expiry a credential causes a warning.
@@ -44,7 +45,7 @@ fn when(evidence: &Evidence, expires_ms: u64) -> String {
 fn expiring(evidence: &Evidence, subject: &str, expires_ms: u64, lead_ms: u64) -> Option<Finding> {
     let summary = format!("{subject} {}", when(evidence, expires_ms));
     (expires_ms != 0 && expires_ms <= evidence.now_ms.saturating_add(lead_ms))
-        .then(|| Finding::new(Area::Certificates, "CERTIFICATE_EXPIRING", summary))
+        .then(|| Finding::new(Area::Certificates, health_codes::CERTIFICATE_EXPIRING, summary))
 }
 
 /// `latest_ms` is the latest expiry of any daemon's certificate.
@@ -53,7 +54,7 @@ fn check_daemons(evidence: &Evidence, report: &mut Report, latest_ms: u64) {
         "the daemon has been unable to renew it, often because its state_dir is full or read-only";
     const REMEDY: &str =
         "remove the obstacle that its log names, and the daemon renews the certificate within seconds";
-    report.refine(&["CERTIFICATE_EXPIRING"], |finding| {
+    report.refine(&[health_codes::CERTIFICATE_EXPIRING], |finding| {
         let Scope::Node(node) = finding.scope else { return finding };
         show_log(evidence, finding.cause(CAUSE).remedy(REMEDY), &evidence.node_name(node))
     });
@@ -88,7 +89,8 @@ fn check_users(evidence: &Evidence, report: &mut Report) {
         let subject = format!("The certificate of user {}", user.name);
         let outdated = || {
             let summary = format!("{subject} is from an authority that has been or is being replaced");
-            user.outdated.then(|| Finding::new(Area::Certificates, "CERTIFICATE_EXPIRING", summary))
+            user.outdated
+                .then(|| Finding::new(Area::Certificates, health_codes::CERTIFICATE_EXPIRING, summary))
         };
         let finding = expiring(evidence, &subject, user.expires_ms, LEAD_MS);
         let finding = finding.map(|finding| finding.cause(not_renewed(user.expires_ms))).or_else(outdated);

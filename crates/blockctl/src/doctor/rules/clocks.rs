@@ -3,6 +3,7 @@
 use crate::doctor::evidence::Evidence;
 use crate::doctor::report::{Area, Finding, Report};
 use crate::output::{approximate_duration, count, list, text_if};
+use proto::health_codes;
 use std::collections::BTreeMap;
 
 /// The largest tolerated difference. NTP achieves milliseconds, but the measurement includes the delay of a message.
@@ -65,8 +66,8 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     }
 
     // The leader's own check cannot tell which host is wrong.
-    report.findings.retain(|finding| finding.code != "CLOCK_SKEW");
-    let finding = |summary| Finding::new(Area::Clocks, "CLOCK_SKEW", summary);
+    report.findings.retain(|finding| finding.code != health_codes::CLOCK_SKEW);
+    let finding = |summary| Finding::new(Area::Clocks, health_codes::CLOCK_SKEW, summary);
     if votes(&reference) * 2 <= clocks.len() {
         let each =
             clocks.iter().map(|(name, clock)| format!("{name} is {} this host", describe(clock.offset_ms)));

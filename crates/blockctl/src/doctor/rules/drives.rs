@@ -8,6 +8,7 @@ use crate::doctor::render::milliseconds;
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope};
 use crate::output::{count, drive_id};
 use api::v1::{CapacitySummary, Drive, DriveSample, IoRates};
+use proto::health_codes;
 use proto::text::format_size;
 
 /// How many times slower than the median of the other drives a slow drive is.
@@ -34,9 +35,11 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             report.findings.extend(unresponsive(evidence, drive).or_else(|| slow(evidence, drive, sample)));
         }
     }
-    report.refine(&["DRIVE_FAILING", "DRIVE_WEARING_OUT"], |finding| match finding.scope {
-        Scope::Drive(id) => finding.next(format!("blockctl drive drain {}", drive_id(id))),
-        _ => finding,
+    report.refine(&[health_codes::DRIVE_FAILING, health_codes::DRIVE_WEARING_OUT], |finding| {
+        match finding.scope {
+            Scope::Drive(id) => finding.next(format!("blockctl drive drain {}", drive_id(id))),
+            _ => finding,
+        }
     });
     let is_up = |drive: &Drive| matches!(&*drive.state, "up" | "draining");
     let (up, all) = (evidence.drives().filter(|(drive, _)| is_up(drive)).count(), evidence.drives().count());
@@ -69,8 +72,11 @@ fn with_remedy(finding: Finding, drive: &Drive) -> Finding {
 fn unresponsive(evidence: &Evidence, drive: &Drive) -> Option<Finding> {
     let mut probes = evidence.examination(drive.node)?.drives.iter();
     let error = &probes.find(|probe| probe.drive == drive.id && !probe.error.is_empty())?.error;
-    let finding =
-        Finding::new(Area::Drives, "DRIVE_TEST_FAILED", format!("{} has failed a test read", name(drive)));
+    let finding = Finding::new(
+        Area::Drives,
+        health_codes::DRIVE_TEST_FAILED,
+        format!("{} has failed a test read", name(drive)),
+    );
     Some(with_remedy(finding.error().cause(error), drive).next_on(&drive.node_name, "dmesg --level=err,warn"))
 }
 
@@ -129,7 +135,7 @@ fn slow(evidence: &Evidence, drive: &Drive, sample: &DriveSample) -> Option<Find
     };
     let causes: Vec<String> =
         measurements(evidence, drive, sample).into_iter().enumerate().filter_map(compare).collect();
-    let finding = Finding::new(Area::Drives, "DRIVE_SLOW", format!("{} is slow", name(drive)));
+    let finding = Finding::new(Area::Drives, health_codes::DRIVE_SLOW, format!("{} is slow", name(drive)));
     (!causes.is_empty()).then(|| with_remedy(finding.cause(causes.join("; ")), drive))
 }
 
@@ -138,10 +144,13 @@ fn percent(drive: &Drive) -> u64 {
 }
 
 fn check_capacity(evidence: &Evidence, report: &mut Report) {
-    report.refine(&["DRIVE_USAGE_HIGH", "DRIVE_NEARLY_FULL", "DRIVE_FULL"], |finding| {
-        let Scope::Drive(id) = finding.scope else { return finding };
-        evidence.drive(id).map_or(finding.clone(), |(drive, _)| explain_usage(evidence, finding, drive))
-    });
+    report.refine(
+        &[health_codes::DRIVE_USAGE_HIGH, health_codes::DRIVE_NEARLY_FULL, health_codes::DRIVE_FULL],
+        |finding| {
+            let Scope::Drive(id) = finding.scope else { return finding };
+            evidence.drive(id).map_or(finding.clone(), |(drive, _)| explain_usage(evidence, finding, drive))
+        },
+    );
     let Some(fullest) = evidence.drives().map(|(drive, _)| percent(drive)).max() else { return };
     let mut summary = format!("the fullest drive is at {fullest}%");
     if let Some(capacity) = &evidence.sample.capacity {
@@ -163,7 +172,7 @@ fn forecasts(capacity: &CapacitySummary) -> impl Iterator<Item = Finding> {
             (format_size(capacity.usable_free), capacity.growth_per_day() / f64::from(1 << 30));
         Finding::new(
             Area::Capacity,
-            "CLUSTER_FILLING_UP",
+            health_codes::CLUSTER_FILLING_UP,
             format!("The cluster will be full in {days:.1} days"),
         )
         .cause(format!("the data grows by {growth:.1} GiB per day, and {free} are free"))
@@ -171,7 +180,7 @@ fn forecasts(capacity: &CapacitySummary) -> impl Iterator<Item = Finding> {
     });
     let no_rebuild = capacity.free_after_node_loss.filter(|free| *free < 0).map(|free| {
         let summary = format!("If node {} fails, its replicas cannot all be rebuilt", capacity.critical_node);
-        Finding::new(Area::Capacity, "CLUSTER_NO_REBUILD_SPACE", summary)
+        Finding::new(Area::Capacity, health_codes::CLUSTER_NO_REBUILD_SPACE, summary)
             .cause(format!("the other nodes lack space for {} of data", format_size(free.unsigned_abs())))
             .remedy("add drives to the other nodes, or free space")
     });

@@ -4,6 +4,7 @@ use crate::doctor::evidence::Evidence;
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope, Severity};
 use crate::output::{approximate_duration, count, drive_id};
 use api::v1::{Health, HealthCheck};
+use proto::health_codes;
 
 /// The age at which a request counts as stalled, as in `VOLUME_STALLED`.
 const STALLED_MS: u64 = 5000;
@@ -35,18 +36,27 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
 /// Returns the area and rank of a health code. A code of a newer release is sorted by its first word.
 fn classify(code: &str) -> (Area, Rank) {
     match code {
-        "NODE_DOWN" | "NODE_FLAPPING" | "STATE_DIR_FULL" => (Area::Nodes, Rank::Node),
-        "NODE_UNREPORTED" => (Area::Nodes, Rank::Symptom),
-        "CLUSTER_VERSIONS_MIXED" => (Area::Versions, Rank::Independent),
-        "CLOCK_SKEW" | "SNAPSHOT_IN_FUTURE" => (Area::Clocks, Rank::Independent),
-        "DRIVE_DOWN" | "DRIVE_NOT_SERVING" | "DRIVE_ROLLED_BACK" => (Area::Drives, Rank::Drive),
-        "DRIVE_FULL" => (Area::Capacity, Rank::Drive),
-        "DRIVE_NEARLY_FULL" | "DRIVE_USAGE_HIGH" | "CLUSTER_OVERCOMMITTED" | "CLUSTER_NO_DRIVES" => {
-            (Area::Capacity, Rank::Independent)
+        health_codes::NODE_DOWN | health_codes::NODE_FLAPPING | health_codes::STATE_DIR_FULL => {
+            (Area::Nodes, Rank::Node)
         }
-        "VOLUME_STALLED" => (Area::Attachments, Rank::Symptom),
-        "VOLUME_UNAVAILABLE" | "VOLUME_BELOW_MIN" | "VOLUME_SINGLE_COPY" | "VOLUME_DEGRADED"
-        | "VOLUME_FROZEN" | "REPLICA_UNCOMPARED" => (Area::Volumes, Rank::Symptom),
+        health_codes::NODE_UNREPORTED => (Area::Nodes, Rank::Symptom),
+        health_codes::CLUSTER_VERSIONS_MIXED => (Area::Versions, Rank::Independent),
+        health_codes::CLOCK_SKEW | health_codes::SNAPSHOT_IN_FUTURE => (Area::Clocks, Rank::Independent),
+        health_codes::DRIVE_DOWN | health_codes::DRIVE_NOT_SERVING | health_codes::DRIVE_ROLLED_BACK => {
+            (Area::Drives, Rank::Drive)
+        }
+        health_codes::DRIVE_FULL => (Area::Capacity, Rank::Drive),
+        health_codes::DRIVE_NEARLY_FULL
+        | health_codes::DRIVE_USAGE_HIGH
+        | health_codes::CLUSTER_OVERCOMMITTED
+        | health_codes::CLUSTER_NO_DRIVES => (Area::Capacity, Rank::Independent),
+        health_codes::VOLUME_STALLED => (Area::Attachments, Rank::Symptom),
+        health_codes::VOLUME_UNAVAILABLE
+        | health_codes::VOLUME_BELOW_MIN
+        | health_codes::VOLUME_SINGLE_COPY
+        | health_codes::VOLUME_DEGRADED
+        | health_codes::VOLUME_FROZEN
+        | health_codes::REPLICA_UNCOMPARED => (Area::Volumes, Rank::Symptom),
         _ => {
             let area = match code.split('_').next().unwrap_or_default() {
                 "METAD" => Area::Quorum,
@@ -77,7 +87,10 @@ fn volume_in(text: &str) -> Option<Scope> {
 
 /// Finds the object of a health check, which only its text names.
 fn scope_of(evidence: &Evidence, check: &HealthCheck) -> Option<Scope> {
-    if matches!(&*check.code, "VOLUME_STALLED" | "REPLICA_DIFFERS" | "POLICY_LATE") {
+    if matches!(
+        &*check.code,
+        health_codes::VOLUME_STALLED | health_codes::REPLICA_DIFFERS | health_codes::POLICY_LATE
+    ) {
         return volume_in(&check.text);
     }
     drive_in(evidence, &check.text).map(Scope::Drive).or_else(|| {
@@ -106,8 +119,8 @@ fn check_requests(evidence: &Evidence, report: &mut Report) {
         let summary = format!("A request to volume {} on {nodes} has been in flight for {age}", volume.name);
         let name = volume.name.split('@').next().unwrap_or_default();
         let scope = Scope::Volume(name.into());
-        if !report.has("VOLUME_STALLED", &scope) {
-            let finding = Finding::new(Area::Attachments, "VOLUME_STALLED", summary)
+        if !report.has(health_codes::VOLUME_STALLED, &scope) {
+            let finding = Finding::new(Area::Attachments, health_codes::VOLUME_STALLED, summary)
                 .error()
                 .about(Rank::Symptom, scope);
             let remedy = "the volume's details give the reason why it waits";
@@ -139,7 +152,7 @@ fn add_problem(evidence: &Evidence, report: &mut Report, node: u32, name: &str, 
         return;
     }
     let is_covered = match volume_in(line) {
-        Some(volume) => report.has("VOLUME_STALLED", &volume),
+        Some(volume) => report.has(health_codes::VOLUME_STALLED, &volume),
         None => line.starts_with("no metad") && !evidence.has_leader(),
     };
     if is_covered {
@@ -153,7 +166,7 @@ fn add_problem(evidence: &Evidence, report: &mut Report, node: u32, name: &str, 
         None if line.starts_with("drive") => (Area::Drives, drive.unwrap_or(Scope::Cluster)),
         None => (Area::Nodes, Scope::Node(node)),
     };
-    let finding = Finding::new(area, "NODE_PROBLEM", format!("Node {name} reports: {line}"))
+    let finding = Finding::new(area, health_codes::NODE_PROBLEM, format!("Node {name} reports: {line}"))
         .about(Rank::Symptom, scope);
     report
         .findings

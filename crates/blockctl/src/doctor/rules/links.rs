@@ -6,6 +6,7 @@ use crate::doctor::render::milliseconds;
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope, Severity};
 use crate::output::{count, list};
 use api::v1::{LinkProbe, Node};
+use proto::health_codes;
 
 /// The largest IP packet in bytes. The loopback interface has a larger MTU.
 const PACKET_MAX: u32 = 65_535;
@@ -128,7 +129,7 @@ fn describe(evidence: &Evidence, example: Fault, node: u32, as_source: bool, oth
     };
     let one_way = |problem: &str| {
         finding(
-            "LINK_ONE_WAY",
+            health_codes::LINK_ONE_WAY,
             format!("One-way partition: {problem}, although the opposite direction works"),
         )
         .remedy(format!("check the firewall of {targets}, and the routes and outbound filters of {sources}"))
@@ -143,15 +144,17 @@ fn describe(evidence: &Evidence, example: Fault, node: u32, as_source: bool, oth
         ),
     };
     let mismatch = || {
-        finding("LINK_MTU_MISMATCH", format!("MTU mismatch between {hub} and {rest}"))
+        finding(health_codes::LINK_MTU_MISMATCH, format!("MTU mismatch between {hub} and {rest}"))
             .remedy(format!("set the same MTU on {hub}, {rest} and every switch between them"))
             .next_on(&from, ping_command(host, probe.mtu))
     };
     match kind {
-        Kind::Down => finding("LINK_DOWN", format!("The network between {hub} and {rest} is partitioned"))
-            .cause(format!("{from} cannot connect to {to} at {address} ({error})"))
-            .remedy("check the cables, switches, routes and firewalls between them")
-            .next_on(&from, format!("ping -c 3 {host}")),
+        Kind::Down => {
+            finding(health_codes::LINK_DOWN, format!("The network between {hub} and {rest} is partitioned"))
+                .cause(format!("{from} cannot connect to {to} at {address} ({error})"))
+                .remedy("check the cables, switches, routes and firewalls between them")
+                .next_on(&from, format!("ping -c 3 {host}"))
+        }
         Kind::OneWayPackets => one_way(&format!("packets from {sources} do not reach {targets}"))
             .cause(format!("connections fail both ways, and test datagrams arrive only from {to} at {from}")),
         Kind::OneWayConnections => one_way(&format!("{sources} cannot connect to {targets}")).cause(format!(

@@ -4,6 +4,7 @@ use super::{host_of, is_refused};
 use crate::doctor::evidence::Evidence;
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope};
 use api::v1::Node;
+use proto::health_codes;
 
 pub fn check(evidence: &Evidence, report: &mut Report) {
     if !evidence.has_leader() {
@@ -12,16 +13,19 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     let up = evidence.nodes().filter(|node| node.up).count();
     let summary = format!("{up} of {} up{}", evidence.nodes().count(), pending_shards(evidence));
     report.areas.insert(Area::Nodes, summary);
-    report.refine(&["NODE_DOWN", "NODE_FLAPPING", "NODE_MAINTENANCE"], |finding| {
-        let Scope::Node(id) = finding.scope else { return finding };
-        let Some(node) = evidence.node(id) else { return finding };
-        match &*finding.code {
-            "NODE_DOWN" => explain_down(evidence, finding.error(), node),
-            "NODE_FLAPPING" => show_log(evidence, finding, &node.name),
-            _ => Finding { rank: if node.up { Rank::Independent } else { Rank::Node }, ..finding }
-                .next(format!("blockctl node maintenance off {}", node.name)),
-        }
-    });
+    report.refine(
+        &[health_codes::NODE_DOWN, health_codes::NODE_FLAPPING, health_codes::NODE_MAINTENANCE],
+        |finding| {
+            let Scope::Node(id) = finding.scope else { return finding };
+            let Some(node) = evidence.node(id) else { return finding };
+            match &*finding.code {
+                health_codes::NODE_DOWN => explain_down(evidence, finding.error(), node),
+                health_codes::NODE_FLAPPING => show_log(evidence, finding, &node.name),
+                _ => Finding { rank: if node.up { Rank::Independent } else { Rank::Node }, ..finding }
+                    .next(format!("blockctl node maintenance off {}", node.name)),
+            }
+        },
+    );
     if evidence.examinations.is_none() {
         return;
     }
@@ -31,7 +35,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             report.gaps.push(format!("The links, drives and clock of node {name}: it runs another release"));
         } else {
             let summary = format!("Node {name} counts as up, but has not responded to the examination");
-            let finding = Finding::new(Area::Nodes, "NODE_UNRESPONSIVE", summary)
+            let finding = Finding::new(Area::Nodes, health_codes::NODE_UNRESPONSIVE, summary)
                 .about(Rank::Symptom, Scope::Node(node.id))
                 .cause("blockd has just started or lost its leader, or its host is overloaded")
                 .remedy("run the command again; if the warning stays, check the node's log and load");

@@ -3,9 +3,10 @@
 use super::{host_of, is_refused};
 use crate::doctor::evidence::Evidence;
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope};
-use crate::error::CliError;
+use crate::error::Failure;
 use crate::output::{count, list};
 use api::v1::{BlockdStatus, MetadMember};
+use proto::health_codes;
 use std::collections::BTreeMap;
 
 /// A blockd that has had a response from metad within this time still has a leader.
@@ -42,7 +43,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             let (name, reason) = (evidence.metad_name(voter.id), reason(evidence, voter));
             report.gaps.push(format!("The clock and certificate of the metad on {name}: {reason}"));
             let at = format!(" at {} ", voter.address);
-            report.refine(&["METAD_DOWN"], |finding| {
+            report.refine(&[health_codes::METAD_DOWN], |finding| {
                 if finding.summary.contains(&at) {
                     start(evidence, finding.cause(reason), &[voter])
                 } else {
@@ -71,11 +72,14 @@ fn start(evidence: &Evidence, finding: Finding, down: &[&MetadMember]) -> Findin
     }
 }
 
-fn without_leader(evidence: &Evidence, error: &CliError, up: usize, down: &[&MetadMember]) -> Finding {
+fn without_leader(evidence: &Evidence, error: &Failure, up: usize, down: &[&MetadMember]) -> Finding {
     let all = up + down.len();
     if all == 0 {
-        let finding =
-            Finding::new(Area::Quorum, "METAD_UNREACHABLE", "No metad of a cluster responds".into());
+        let finding = Finding::new(
+            Area::Quorum,
+            health_codes::METAD_UNREACHABLE,
+            "No metad of a cluster responds".into(),
+        );
         let finding = finding.cause(format!("{}: {}", error.message, error.cause)).remedy(&error.fix);
         return finding.next(if evidence.is_dev { "blockctl dev up" } else { "systemctl status metad" });
     }
@@ -83,7 +87,7 @@ fn without_leader(evidence: &Evidence, error: &CliError, up: usize, down: &[&Met
         let summary =
             format!("The metads have no leader that responds, although {up} of {all} are reachable");
         let states = evidence.metads.iter().map(|(id, metad)| format!("metad {id} is {}", metad.info.role));
-        return Finding::new(Area::Quorum, "METAD_NO_QUORUM", summary)
+        return Finding::new(Area::Quorum, health_codes::METAD_NO_QUORUM, summary)
             .cause(list(&Vec::from_iter(states)))
             .remedy("check the network and firewalls between the metads, and their state directories")
             .next("journalctl --unit metad --lines 50");
@@ -94,7 +98,7 @@ fn without_leader(evidence: &Evidence, error: &CliError, up: usize, down: &[&Met
         reason if is_refused(reason) => format!("metad {} at {} is not running", metad.id, metad.address),
         reason => format!("metad {} at {} is unreachable ({reason})", metad.id, metad.address),
     };
-    let finding = Finding::new(Area::Quorum, "METAD_NO_QUORUM", summary)
+    let finding = Finding::new(Area::Quorum, health_codes::METAD_NO_QUORUM, summary)
         .cause(down.iter().map(state).collect::<Vec<_>>().join("; "))
         .remedy(
             "start these metads, or repair the network to them; if they are lost for good, see \
@@ -118,5 +122,6 @@ fn check_versions(evidence: &Evidence, report: &mut Report) {
     if !parts.is_empty() {
         report.areas.insert(Area::Versions, list(&parts) + &level.unwrap_or_default());
     }
-    report.refine(&["CLUSTER_VERSIONS_MIXED"], |finding| finding.next("blockctl cluster versions"));
+    report
+        .refine(&[health_codes::CLUSTER_VERSIONS_MIXED], |finding| finding.next("blockctl cluster versions"));
 }

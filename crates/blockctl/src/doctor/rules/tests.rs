@@ -4,8 +4,9 @@ use super::diagnose;
 use crate::doctor::evidence::{Evidence, Metad};
 use crate::doctor::render;
 use crate::doctor::report::{Area, Finding};
-use crate::error::CliError;
+use crate::error::Failure;
 use api::v1::*;
+use proto::ErrorCode;
 
 const NOW_MS: u64 = 1_800_000_000_000;
 const DAY_MS: u64 = 86_400_000;
@@ -171,7 +172,7 @@ fn a_hung_event_loop_is_the_cause_of_a_node_that_is_down() {
 
 #[test]
 fn a_lost_quorum_names_the_missing_metads_unless_the_own_certificate_has_expired() {
-    let leader_error = Some(CliError::new(1900, 20, "no leader"));
+    let leader_error = Some(Failure::new(ErrorCode::NO_LEADER, "no leader"));
     let mut evidence =
         Evidence { now_ms: NOW_MS, metads: healthy().metads, leader_error, ..Evidence::default() };
     assert!(evidence.verdict().summary.contains("although 3 of 3"));

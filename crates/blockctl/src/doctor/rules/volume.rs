@@ -7,6 +7,7 @@ use crate::doctor::render::milliseconds;
 use crate::doctor::report::{Area, Finding, Latency, Rank, Replica, Report, Scope, Stage, VolumePath};
 use crate::output::drive_id;
 use api::v1::{DriveShare, IoRates, OperationTotals, SessionKind, Volume};
+use proto::health_codes;
 
 /// A volume is slow above this mean latency, if it has had enough requests to tell.
 const SLOW_SECONDS: f64 = 0.020;
@@ -94,11 +95,16 @@ fn redundancy(volume: &Volume) -> Option<Finding> {
     }
     let finding = |code, problem: &str| Finding::new(Area::Volumes, code, format!("Volume {name} {problem}"));
     let finding = match lowest_in_sync {
-        0 => finding("VOLUME_UNAVAILABLE", "has data without a reachable in-sync replica").error(),
-        _ if *lowest_in_sync < volume.min_in_force => {
-            finding("VOLUME_BELOW_MIN", "has too few in-sync replicas to accept writes").error()
+        0 => {
+            finding(health_codes::VOLUME_UNAVAILABLE, "has data without a reachable in-sync replica").error()
         }
-        _ => finding("VOLUME_DEGRADED", &format!("has only {lowest_in_sync} of {copies} replicas in-sync")),
+        _ if *lowest_in_sync < volume.min_in_force => {
+            finding(health_codes::VOLUME_BELOW_MIN, "has too few in-sync replicas to accept writes").error()
+        }
+        _ => finding(
+            health_codes::VOLUME_DEGRADED,
+            &format!("has only {lowest_in_sync} of {copies} replicas in-sync"),
+        ),
     };
     let causes = volume.faults.iter().map(|fault| format!("{}: {}", fault.node_name, fault.reason));
     let finding = finding
@@ -168,7 +174,7 @@ fn slow(evidence: &Evidence, path: &VolumePath, latency: &Latency) -> Option<Fin
         "Volume {name} is slow: its {} take {total}, and the largest stage is {}",
         latency.operation, stage.name
     );
-    let finding = Finding::new(Area::Attachments, "VOLUME_SLOW", summary)
+    let finding = Finding::new(Area::Attachments, health_codes::VOLUME_SLOW, summary)
         .about(Rank::Symptom, Scope::Volume(name.clone()))
         .cause(format!("{} ({}) takes {}", stage.name, stage.place, milliseconds(stage.seconds)));
     Some(match stage.name {

@@ -6,6 +6,7 @@
 use super::{Overdue, State, TierUsage};
 use crate::TaskState;
 use crate::tiers::ColdState;
+use proto::health_codes;
 use proto::text::{format_date, format_duration, format_size};
 use schedule::calendar::MINUTE;
 use std::time::Duration;
@@ -72,10 +73,10 @@ impl State {
         let all = [
             self.stalled_tasks(now_ms),
             self.backup_failures(),
-            overdue("BACKUP_OVERDUE", "backup", self.overdue_backups(now_ms)),
+            overdue(health_codes::BACKUP_OVERDUE, "backup", self.overdue_backups(now_ms)),
             self.damage(),
             self.drill_failures(),
-            overdue("DRILL_OVERDUE", "drill", self.overdue_drills(now_ms)),
+            overdue(health_codes::DRILL_OVERDUE, "drill", self.overdue_drills(now_ms)),
             self.lag(now_ms),
             self.cold_conflicts(),
         ];
@@ -95,8 +96,12 @@ impl State {
                 task.work.kind(),
                 task.work.target()
             );
-            Warning::new("BACKUP_TASKS_STALLED", text, "on each node: systemctl start blockd-backup")
-                .since(since(task))
+            Warning::new(
+                health_codes::BACKUP_TASKS_STALLED,
+                text,
+                "on each node: systemctl start blockd-backup",
+            )
+            .since(since(task))
         })
     }
 
@@ -119,7 +124,7 @@ impl State {
                 let action = format!(
                     "remove the cause, and run blockctl backup create {argument} --repository {repository}"
                 );
-                Warning::new("BACKUP_FAILED", text, action).since(incident.time_ms)
+                Warning::new(health_codes::BACKUP_FAILED, text, action).since(incident.time_ms)
             },
         )
     }
@@ -133,7 +138,11 @@ impl State {
             |(repository, id)| {
                 let action =
                     format!("make new backups, and run blockctl backup verify --repository {repository}");
-                Warning::new("BACKUP_DAMAGED", format!("Backup {id} in {repository} is damaged"), action)
+                Warning::new(
+                    health_codes::BACKUP_DAMAGED,
+                    format!("Backup {id} in {repository} is damaged"),
+                    action,
+                )
             },
         )
     }
@@ -152,7 +161,7 @@ impl State {
                 let action = format!(
                     "remove the cause, and run blockctl backup drill {volume} --repository {repository}{command}"
                 );
-                Warning::new("DRILL_FAILED", text, action).since(drill.finished_ms)
+                Warning::new(health_codes::DRILL_FAILED, text, action).since(drill.finished_ms)
             },
         )
     }
@@ -175,7 +184,7 @@ impl State {
                     ),
                 };
                 let text = format!("Standby {name} is more than {limit} behind{cause}");
-                Warning::new("STANDBY_LAGGING", text, action).since(since(standby))
+                Warning::new(health_codes::STANDBY_LAGGING, text, action).since(since(standby))
             },
         )
     }
@@ -188,7 +197,11 @@ impl State {
             |cold| {
                 let text =
                     format!("Volume {} has been used although its data is in the cold tier", cold.volume);
-                Warning::new("TIER_CONFLICT", text, "stop its guest, and see blockctl explain TIER_CONFLICT")
+                Warning::new(
+                    health_codes::TIER_CONFLICT,
+                    text,
+                    "stop its guest, and see blockctl explain TIER_CONFLICT",
+                )
             },
         )
     }
@@ -202,5 +215,5 @@ fn overfull(usage: &TierUsage) -> Option<Warning> {
         format_size(max)
     );
     let action = format!("move volumes to another tier, or raise the limit with blockctl tier set {tier}");
-    Some(Warning::new("TIER_FULL", text, action))
+    Some(Warning::new(health_codes::TIER_FULL, text, action))
 }

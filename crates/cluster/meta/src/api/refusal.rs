@@ -1,11 +1,12 @@
 //! The errors that administrative requests can return.
 //!
-//! Each refusal has a stable numeric code, an exit code for `blockctl`, and three lines of text: a message, a
+//! Each refusal has a stable [`ErrorCode`], and three lines of text: a message, a
 //! cause and a remedy. The texts are in `refusal_text.rs`, and `docs/reference/errors.md` lists the codes.
 
 use crate::api::validate::NameError;
 use proto::compat::{Build, FeatureLevel};
-use proto::{BranchId, ChunkIndex, ClusterId, DriveId, Epoch, NodeId, VolumeId, exit};
+use proto::error::{ErrorCode, Failure};
+use proto::{BranchId, ChunkIndex, ClusterId, DriveId, Epoch, NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// The kind of object that a refusal is about.
@@ -239,158 +240,85 @@ pub enum AdminRefusal {
 impl AdminRefusal {
     /// Returns the stable error code, which is displayed like `E1203`.
     #[expect(clippy::too_many_lines, reason = "one arm per refusal")]
-    pub fn code(&self) -> u16 {
+    pub fn code(&self) -> ErrorCode {
         match self {
-            AdminRefusal::NoCluster => 1001,
-            AdminRefusal::ClusterExists { .. } => 1002,
-            AdminRefusal::BadToken => 1003,
-            AdminRefusal::Access(refusal) => refusal.codes().0,
-            AdminRefusal::Provisioning(refusal) => refusal.codes().0,
-            AdminRefusal::Catalog(refusal) => refusal.codes().0,
-            AdminRefusal::Pools(refusal) => refusal.codes().0,
-            AdminRefusal::Keys(refusal) => refusal.codes().0,
-            AdminRefusal::Record(refusal) => refusal.codes().0,
-            AdminRefusal::UnknownSetting { .. } => 1004,
-            AdminRefusal::BadSetting { .. } | AdminRefusal::BadSwitch { .. } => 1005,
-            AdminRefusal::WarnAboveFull { .. } => 1076,
-            AdminRefusal::BadName { .. } => 1006,
-            AdminRefusal::NotFound { .. } => 1007,
-            AdminRefusal::Exists { .. } => 1008,
-            AdminRefusal::OutcomeUnknown => 1009,
-            AdminRefusal::HoldsReplicas { .. } => 1101,
-            AdminRefusal::NotDrained { .. } => 1102,
-            AdminRefusal::HoldsSessions { .. } => 1103,
-            AdminRefusal::NodeUp { .. } => 1104,
-            AdminRefusal::DriveOnOtherNode { .. } => 1105,
-            AdminRefusal::RolledBackDrive { .. } => 1106,
-            AdminRefusal::NodeIdentityMismatch { .. } => 1107,
-            AdminRefusal::ClusterMismatch { .. } => 1108,
-            AdminRefusal::IncompatibleBuild { .. } => 1109,
-            AdminRefusal::LevelTooLow { .. } => 1169,
-            AdminRefusal::DriveRemoved { .. } => 1110,
-            AdminRefusal::ReadmitWhileUp { .. } => 1168,
-            AdminRefusal::SealBusy { .. } => 1401,
-            AdminRefusal::SealAborted { .. } => 1402,
-            AdminRefusal::GroupNotReady { .. } => 1403,
-            AdminRefusal::NotSealed { .. } => 1404,
-            AdminRefusal::SnapshotChanged { .. } => 1405,
-            AdminRefusal::Protected { .. } | AdminRefusal::ProtectionShortened { .. } => 1406,
-            AdminRefusal::ProtectionInPast { .. } => 1476,
-            AdminRefusal::HasSnapshots { .. } => 1407,
-            AdminRefusal::HasClones { .. } | AdminRefusal::TrashedHasClones { .. } => 1408,
-            AdminRefusal::TooManySnapshots { .. } => 1409,
-            AdminRefusal::BadGroup { .. } => 1410,
-            AdminRefusal::BadLabel { .. } => 1411,
-            AdminRefusal::CloneSmaller { .. } => 1501,
-            AdminRefusal::NoMigration { .. } => 1284,
-            AdminRefusal::NotAClone { .. } => 1502,
-            AdminRefusal::NothingInDoubt { .. } => 1218,
-            AdminRefusal::NothingLost { .. } => 1260,
-            AdminRefusal::ReplicaMayBeReachable { .. } => 1261,
-            AdminRefusal::NoStaleReplica { .. } => 1262,
-            AdminRefusal::JobFinished { .. } => 1503,
-            AdminRefusal::RestoreNameTaken { .. } => 1504,
-            AdminRefusal::AmbiguousTrashed { .. } => 1505,
-            AdminRefusal::JobInProgress { .. } => 1506,
-            AdminRefusal::ShrinkClone { .. } => 1507,
-            AdminRefusal::PolicyConflict { .. } => 1601,
-            AdminRefusal::QuotaFull { .. } => 1602,
-            AdminRefusal::PolicyInUse { .. } => 1603,
-            AdminRefusal::PolicyNotAttached { .. } => 1604,
-            AdminRefusal::BadPolicy { .. } => 1605,
-            AdminRefusal::BadSize { .. } => 1201,
-            AdminRefusal::BadChunkSize { .. } => 1202,
-            AdminRefusal::Attached { .. } | AdminRefusal::InUse { .. } => 1203,
-            AdminRefusal::NotReady { .. } => 1204,
-            AdminRefusal::Shrink { .. } => 1205,
-            AdminRefusal::Changed { .. } => 1206,
-            AdminRefusal::TooFewDomains { .. } | AdminRefusal::TooFewUp { .. } => 1207,
-            AdminRefusal::ClonesNeedCopies { .. } => 1252,
-            AdminRefusal::PlacementOutdated => 1208,
-            AdminRefusal::BadCopies { .. } => 1209,
-            AdminRefusal::BadMinInSync { .. } => 1210,
-            AdminRefusal::Frozen { .. } => 1701,
-            AdminRefusal::ParentNotAdopted { .. } => 1702,
+            AdminRefusal::NoCluster => ErrorCode::NO_CLUSTER,
+            AdminRefusal::ClusterExists { .. } => ErrorCode::CLUSTER_EXISTS,
+            AdminRefusal::BadToken => ErrorCode::INVALID_JOIN_TOKEN,
+            AdminRefusal::Access(refusal) => refusal.code(),
+            AdminRefusal::Provisioning(refusal) => refusal.code(),
+            AdminRefusal::Catalog(refusal) => refusal.code(),
+            AdminRefusal::Pools(refusal) => refusal.code(),
+            AdminRefusal::Keys(refusal) => refusal.code(),
+            AdminRefusal::Record(refusal) => refusal.code(),
+            AdminRefusal::UnknownSetting { .. } => ErrorCode::UNKNOWN_SETTING,
+            AdminRefusal::BadSetting { .. } | AdminRefusal::BadSwitch { .. } => ErrorCode::INVALID_SETTING,
+            AdminRefusal::WarnAboveFull { .. } => ErrorCode::WARN_ABOVE_FULL,
+            AdminRefusal::BadName { .. } => ErrorCode::INVALID_NAME,
+            AdminRefusal::NotFound { .. } => ErrorCode::NOT_FOUND,
+            AdminRefusal::Exists { .. } => ErrorCode::NAME_IN_USE,
+            AdminRefusal::OutcomeUnknown => ErrorCode::LEADER_CHANGED,
+            AdminRefusal::HoldsReplicas { .. } => ErrorCode::HOLDS_REPLICAS,
+            AdminRefusal::NotDrained { .. } => ErrorCode::DRIVE_NOT_DRAINED,
+            AdminRefusal::HoldsSessions { .. } => ErrorCode::NODE_HAS_ATTACHMENTS,
+            AdminRefusal::NodeUp { .. } => ErrorCode::NODE_RUNNING,
+            AdminRefusal::DriveOnOtherNode { .. } => ErrorCode::DRIVE_ON_OTHER_NODE,
+            AdminRefusal::RolledBackDrive { .. } => ErrorCode::DRIVE_ROLLED_BACK,
+            AdminRefusal::NodeIdentityMismatch { .. } => ErrorCode::NODE_ID_IN_USE,
+            AdminRefusal::ClusterMismatch { .. } => ErrorCode::WRONG_CLUSTER,
+            AdminRefusal::IncompatibleBuild { .. } => ErrorCode::INCOMPATIBLE_RELEASE,
+            AdminRefusal::LevelTooLow { .. } => ErrorCode::FEATURE_LEVEL_TOO_LOW,
+            AdminRefusal::DriveRemoved { .. } => ErrorCode::DRIVE_REMOVED,
+            AdminRefusal::ReadmitWhileUp { .. } => ErrorCode::READMIT_WHILE_UP,
+            AdminRefusal::SealBusy { .. } => ErrorCode::SNAPSHOT_BUSY,
+            AdminRefusal::SealAborted { .. } => ErrorCode::SNAPSHOT_ABORTED,
+            AdminRefusal::GroupNotReady { .. } => ErrorCode::GROUP_NOT_READY,
+            AdminRefusal::NotSealed { .. } => ErrorCode::SNAPSHOT_NOT_READY,
+            AdminRefusal::SnapshotChanged { .. } => ErrorCode::SNAPSHOT_CHANGED,
+            AdminRefusal::Protected { .. } | AdminRefusal::ProtectionShortened { .. } => {
+                ErrorCode::SNAPSHOT_PROTECTED
+            }
+            AdminRefusal::ProtectionInPast { .. } => ErrorCode::PROTECTION_IN_PAST,
+            AdminRefusal::HasSnapshots { .. } => ErrorCode::HAS_SNAPSHOTS,
+            AdminRefusal::HasClones { .. } | AdminRefusal::TrashedHasClones { .. } => ErrorCode::HAS_CLONES,
+            AdminRefusal::TooManySnapshots { .. } => ErrorCode::TOO_MANY_SNAPSHOTS,
+            AdminRefusal::BadGroup { .. } => ErrorCode::INVALID_GROUP,
+            AdminRefusal::BadLabel { .. } => ErrorCode::INVALID_LABEL,
+            AdminRefusal::CloneSmaller { .. } => ErrorCode::CLONE_TOO_SMALL,
+            AdminRefusal::NoMigration { .. } => ErrorCode::NO_MIGRATION,
+            AdminRefusal::NotAClone { .. } => ErrorCode::NOT_A_CLONE,
+            AdminRefusal::NothingInDoubt { .. } => ErrorCode::NO_LOSS_TO_ACCEPT,
+            AdminRefusal::NothingLost { .. } => ErrorCode::NO_REPLICA_LOST,
+            AdminRefusal::ReplicaMayBeReachable { .. } => ErrorCode::REPLICA_MAY_BE_REACHABLE,
+            AdminRefusal::NoStaleReplica { .. } => ErrorCode::NO_STALE_REPLICA,
+            AdminRefusal::JobFinished { .. } => ErrorCode::JOB_ENDED,
+            AdminRefusal::RestoreNameTaken { .. } => ErrorCode::TRASHED_NAME_IN_USE,
+            AdminRefusal::AmbiguousTrashed { .. } => ErrorCode::AMBIGUOUS_IN_TRASH,
+            AdminRefusal::JobInProgress { .. } => ErrorCode::JOB_RUNNING,
+            AdminRefusal::ShrinkClone { .. } => ErrorCode::CANNOT_SHRINK_CLONE,
+            AdminRefusal::PolicyConflict { .. } => ErrorCode::POLICY_EXCEEDS_QUOTA,
+            AdminRefusal::QuotaFull { .. } => ErrorCode::SNAPSHOT_QUOTA,
+            AdminRefusal::PolicyInUse { .. } => ErrorCode::POLICY_ATTACHED,
+            AdminRefusal::PolicyNotAttached { .. } => ErrorCode::POLICY_NOT_ATTACHED,
+            AdminRefusal::BadPolicy { .. } => ErrorCode::INVALID_POLICY,
+            AdminRefusal::BadSize { .. } => ErrorCode::INVALID_SIZE,
+            AdminRefusal::BadChunkSize { .. } => ErrorCode::INVALID_CHUNK_SIZE,
+            AdminRefusal::Attached { .. } | AdminRefusal::InUse { .. } => ErrorCode::VOLUME_ATTACHED,
+            AdminRefusal::NotReady { .. } => ErrorCode::VOLUME_NOT_READY,
+            AdminRefusal::Shrink { .. } => ErrorCode::WOULD_SHRINK,
+            AdminRefusal::Changed { .. } => ErrorCode::VOLUME_CHANGED,
+            AdminRefusal::TooFewDomains { .. } | AdminRefusal::TooFewUp { .. } => ErrorCode::TOO_FEW_NODES,
+            AdminRefusal::ClonesNeedCopies { .. } => ErrorCode::CLONES_NEED_COPIES,
+            AdminRefusal::PlacementOutdated => ErrorCode::PLACEMENT_OUTDATED,
+            AdminRefusal::BadCopies { .. } => ErrorCode::INVALID_COPIES,
+            AdminRefusal::BadMinInSync { .. } => ErrorCode::INVALID_MIN_IN_SYNC,
+            AdminRefusal::Frozen { .. } => ErrorCode::VOLUME_FROZEN,
+            AdminRefusal::ParentNotAdopted { .. } => ErrorCode::PARENT_NOT_ADOPTED,
         }
     }
 
-    /// Returns the exit code for `blockctl`, one of the constants in [`exit`].
-    #[expect(clippy::too_many_lines, reason = "the table has one line for each variant")]
-    pub fn exit_code(&self) -> u8 {
-        match self {
-            AdminRefusal::UnknownSetting { .. }
-            | AdminRefusal::BadSetting { .. }
-            | AdminRefusal::BadSwitch { .. }
-            | AdminRefusal::WarnAboveFull { .. }
-            | AdminRefusal::ProtectionInPast { .. }
-            | AdminRefusal::BadName { .. }
-            | AdminRefusal::BadSize { .. }
-            | AdminRefusal::BadChunkSize { .. }
-            | AdminRefusal::BadCopies { .. }
-            | AdminRefusal::BadMinInSync { .. }
-            | AdminRefusal::BadGroup { .. }
-            | AdminRefusal::CloneSmaller { .. }
-            | AdminRefusal::BadPolicy { .. }
-            | AdminRefusal::BadLabel { .. } => exit::USAGE,
-            AdminRefusal::NotFound { .. } | AdminRefusal::PolicyNotAttached { .. } => exit::NOT_FOUND,
-            AdminRefusal::ClusterExists { .. }
-            | AdminRefusal::Exists { .. }
-            | AdminRefusal::RestoreNameTaken { .. }
-            | AdminRefusal::AmbiguousTrashed { .. }
-            | AdminRefusal::DriveOnOtherNode { .. }
-            | AdminRefusal::DriveRemoved { .. }
-            | AdminRefusal::NodeIdentityMismatch { .. }
-            | AdminRefusal::SnapshotChanged { .. }
-            | AdminRefusal::Changed { .. } => exit::CONFLICT,
-            AdminRefusal::HoldsReplicas { .. }
-            | AdminRefusal::NotDrained { .. }
-            | AdminRefusal::HoldsSessions { .. }
-            | AdminRefusal::NodeUp { .. }
-            | AdminRefusal::ReadmitWhileUp { .. }
-            | AdminRefusal::RolledBackDrive { .. }
-            | AdminRefusal::Attached { .. }
-            | AdminRefusal::InUse { .. }
-            | AdminRefusal::NotReady { .. }
-            | AdminRefusal::SealBusy { .. }
-            | AdminRefusal::NotSealed { .. }
-            | AdminRefusal::HasSnapshots { .. }
-            | AdminRefusal::HasClones { .. }
-            | AdminRefusal::TrashedHasClones { .. }
-            | AdminRefusal::ClonesNeedCopies { .. }
-            | AdminRefusal::PolicyConflict { .. }
-            | AdminRefusal::PolicyInUse { .. }
-            | AdminRefusal::NoMigration { .. }
-            | AdminRefusal::NotAClone { .. }
-            | AdminRefusal::NothingInDoubt { .. }
-            | AdminRefusal::NothingLost { .. }
-            | AdminRefusal::ReplicaMayBeReachable { .. }
-            | AdminRefusal::NoStaleReplica { .. }
-            | AdminRefusal::JobFinished { .. }
-            | AdminRefusal::ShrinkClone { .. }
-            | AdminRefusal::Frozen { .. }
-            | AdminRefusal::ParentNotAdopted { .. }
-            | AdminRefusal::JobInProgress { .. }
-            | AdminRefusal::Shrink { .. } => exit::STATE,
-            AdminRefusal::Protected { .. }
-            | AdminRefusal::ProtectionShortened { .. }
-            | AdminRefusal::BadToken => exit::PERMISSION,
-            AdminRefusal::NoCluster
-            | AdminRefusal::TooFewDomains { .. }
-            | AdminRefusal::TooFewUp { .. }
-            | AdminRefusal::ClusterMismatch { .. }
-            | AdminRefusal::IncompatibleBuild { .. }
-            | AdminRefusal::LevelTooLow { .. } => exit::PRECONDITION,
-            AdminRefusal::PlacementOutdated
-            | AdminRefusal::SealAborted { .. }
-            | AdminRefusal::GroupNotReady { .. } => exit::FAILURE,
-            AdminRefusal::TooManySnapshots { .. } | AdminRefusal::QuotaFull { .. } => exit::FULL,
-            AdminRefusal::Access(refusal) => refusal.codes().1,
-            AdminRefusal::Provisioning(refusal) => refusal.codes().1,
-            AdminRefusal::Catalog(refusal) => refusal.codes().1,
-            AdminRefusal::Pools(refusal) => refusal.codes().1,
-            AdminRefusal::Keys(refusal) => refusal.codes().1,
-            AdminRefusal::Record(refusal) => refusal.codes().1,
-            AdminRefusal::OutcomeUnknown => exit::UNKNOWN_OUTCOME,
-        }
+    /// Returns the refusal as an administrator sees it.
+    pub fn failure(&self) -> Failure {
+        Failure::new(self.code(), self.message()).cause(self.cause()).fix(self.remedy())
     }
 }

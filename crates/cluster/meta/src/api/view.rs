@@ -8,6 +8,7 @@ use crate::state::model::{Class, MigrationPermit, Phase, Quota};
 use proto::compat::{Build, FeatureLevel};
 use proto::control::health::FileSystemSpace;
 use proto::control::{SessionKind, SessionState};
+use proto::health_codes;
 use proto::text::format_size;
 use proto::{BranchId, ClusterId, DriveId, Epoch, Generation, JobId, NodeId, VolumeId};
 use schedule::Retention;
@@ -57,9 +58,9 @@ impl HealthCheck {
         // A large file system is not about to fill up just because its free share is small.
         let is_below = |percent: u64, gib: u64| free < (total / 100 * percent).min(gib << 30);
         let (health, code, state) = if is_below(2, 1) {
-            (Health::Err, "STATE_DIR_FULL", "full")
+            (Health::Err, health_codes::STATE_DIR_FULL, "full")
         } else if is_below(10, 10) {
-            (Health::Warn, "STATE_DIR_NEARLY_FULL", "nearly full")
+            (Health::Warn, health_codes::STATE_DIR_NEARLY_FULL, "nearly full")
         } else {
             return None;
         };

@@ -9,6 +9,7 @@ use crate::api::command::Op;
 use crate::api::view::{Health, HealthCheck};
 use crate::leader::service::{ProposalKey, Service};
 use crate::state::MetaState;
+use proto::health_codes;
 use proto::{NodeId, Span, Time};
 use std::collections::BTreeMap;
 
@@ -122,7 +123,7 @@ impl Service {
         let direction = if ms > 0 { "behind" } else { "ahead of" };
         checks.push(HealthCheck {
             health: Health::Warn,
-            code: "CLOCK_SKEW".into(),
+            code: health_codes::CLOCK_SKEW.into(),
             message: format!("The clock of the metad leader is {by} s {direction} the nodes' clocks"),
             since_ms: None,
             action: "synchronize the clocks (NTP); snapshot policies are paused until then".into(),

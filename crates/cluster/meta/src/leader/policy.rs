@@ -17,6 +17,7 @@ use crate::state::apply::policy::{RETAINED_MAX, check_policy, scheduled_snapshot
 use crate::state::changelog::Change;
 use crate::state::clock::is_in_future;
 use crate::state::model::{Fill, Phase, Policy, PolicyBinding, PolicyId};
+use proto::health_codes;
 use proto::{BranchId, DriveId, LogIndex, Span, Time, VolumeId};
 use schedule::{Retention, Schedule, jitter, max_retained};
 use std::collections::BTreeMap;
@@ -189,7 +190,7 @@ impl Service {
             };
             checks.push(HealthCheck {
                 health: Health::Warn,
-                code: "POLICY_LATE".into(),
+                code: health_codes::POLICY_LATE.into(),
                 message: format!("Policy {} is overdue on volume {}", policy.name, volume.name),
                 since_ms: Some(due_ms),
                 action: self.late_reason(state, *key),
@@ -209,7 +210,7 @@ impl Service {
             (counted(1 + future.count(), "scheduled snapshot"), state.snapshot_name(*branch, *generation));
         checks.push(HealthCheck {
 health: Health::Warn,
-code: "SNAPSHOT_IN_FUTURE".into(),
+code: health_codes::SNAPSHOT_IN_FUTURE.into(),
 message: format!("{count} dated in the future, such as {example}"),
 since_ms: None,
 action: "correct the clocks if they are behind; otherwise delete these snapshots, because they do not expire".into(),

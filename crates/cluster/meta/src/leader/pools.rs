@@ -13,6 +13,7 @@ use crate::state::model::JobKind;
 use crate::state::pools::rules::Placements;
 use crate::state::pools::{Placement, PoolOp, PoolRefusal, PoolRequest, Registration};
 use proto::compat::FeatureLevel;
+use proto::health_codes;
 use proto::{BranchId, DriveId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -191,7 +192,7 @@ pub(crate) fn misplaced_check(state: &MetaState, placements: &Placements) -> Opt
     let names: Vec<String> = volumes.map(|row| row.name.clone()).collect();
     Some(HealthCheck {
         health: Health::Warn,
-        code: "VOLUME_MISPLACED".into(),
+        code: health_codes::VOLUME_MISPLACED.into(),
         action: format!("move them with blockctl volume move {}", names.first()?),
         message: format!(
             "{} with replicas in the wrong pool or zone: {}",

@@ -12,6 +12,7 @@ use crate::api::view::{Health, HealthCheck};
 use crate::leader::service::{ProposalKey, Service};
 use crate::state::MetaState;
 use proto::control::{DriveStatus, WatchUpdate};
+use proto::health_codes;
 use proto::verify::VerifyStatus;
 use proto::{BranchId, Configuration, DriveId, Member, NodeId, RequestId, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -162,7 +163,7 @@ impl Service {
             let (name, differing) = (&state.volumes()[&row.volume].name, &row.differing);
             checks.extend(differing.iter().map(|&drive| HealthCheck {
                 health: Health::Err,
-                code: "REPLICA_DIFFERS".into(),
+                code: health_codes::REPLICA_DIFFERS.into(),
                 message: format!(
                     "Volume {name}: the replica on drive {drive} of node {} differs from the others",
                     node_of(state, drive)
@@ -175,7 +176,7 @@ impl Service {
             let branches = uncompared.iter().filter(|branch| stores(state, *drive, **branch)).count();
             checks.extend((branches > 0).then(|| HealthCheck {
                 health: Health::Warn,
-                code: "REPLICA_UNCOMPARED".into(),
+                code: health_codes::REPLICA_UNCOMPARED.into(),
                 message: format!(
                     "Drive {drive} on node {} has replicas of {} not yet compared after an unclean shutdown",
                     node_of(state, *drive),

@@ -51,7 +51,7 @@ impl MetaState {
             && !(*is_routine && self.header.last_event == last_event)
         {
             let result = match response {
-                Response::Admin(Err(refusal)) => format!("E{}", refusal.code()),
+                Response::Admin(Err(refusal)) => refusal.code().to_string(),
                 _ => tenancy::audit::OK.into(),
             };
             self.append_audit(Entry { time_ms: command.at_ms, result, ..Entry::clone(entry) });

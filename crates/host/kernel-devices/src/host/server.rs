@@ -4,12 +4,13 @@ use super::{Call, Device, Error, ErrorKind, Info, MapRequest, State};
 use crate::commands::{self, Mapping, Status};
 use crate::directory::{ignore_missing, is_valid_name};
 use crate::program::wait_until;
-use crate::published::{self, Claimant, NOT_FOUND, NOT_PUBLISHED, Store};
+use crate::published::{self, Claimant, Store};
 use crate::record::{Options, Problem, Published, Snapshot};
 use anyhow::{Context, anyhow, ensure};
 use api::v1::BlockdStatusRequest;
 use api::v1::blockd_admin_client::BlockdAdminClient;
 use client::control::DEFAULT_TIMEOUT;
+use proto::ErrorCode;
 use serde_json::{Value, json};
 use std::fs::{self, Permissions};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -297,7 +298,7 @@ impl From<Problem> for Error {
         match &problem {
             Problem::Refused { code, exit_code, fix, .. } => {
                 let kind = match *code {
-                    NOT_FOUND | NOT_PUBLISHED => ErrorKind::NotPublished,
+                    ErrorCode::NOT_FOUND | ErrorCode::NOT_PUBLISHED => ErrorKind::NotPublished,
                     _ if *exit_code == u32::from(proto::exit::STATE) => ErrorKind::Unavailable,
                     _ => ErrorKind::Other,
                 };

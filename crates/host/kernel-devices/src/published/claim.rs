@@ -4,14 +4,8 @@ use super::credential::{Metad, Store};
 use crate::record::{Phase, Problem, Published, Record};
 use api::v1::{self, StorageNode};
 use client::control::{ControlError, Rpc, request_id};
-use proto::exit;
+use proto::ErrorCode;
 use std::time::Duration;
-
-// The error codes are explained in `docs/reference/errors.md`.
-pub const NOT_FOUND: u32 = 1007;
-const NOT_OPENED: u32 = 2400;
-pub const NOT_PUBLISHED: u32 = 2501;
-const FENCED: u32 = 2502;
 
 impl From<ControlError> for Problem {
     fn from(error: ControlError) -> Problem {
@@ -22,8 +16,8 @@ impl From<ControlError> for Problem {
     }
 }
 
-fn refusal(code: u32, message: String, fix: &str) -> Problem {
-    Problem::Refused { code, exit_code: exit::STATE.into(), message, cause: String::new(), fix: fix.into() }
+fn refusal(code: ErrorCode, message: String, fix: &str) -> Problem {
+    Problem::Refused { code, exit_code: code.exit().into(), message, cause: String::new(), fix: fix.into() }
 }
 
 /// Looks up the snapshot `VOLUME@SNAPSHOT`.
@@ -78,7 +72,14 @@ impl Claimant {
 
     /// Returns whether the device must fail all requests for good after this response of metad.
     pub fn is_fenced_by(&self, problem: &Problem) -> bool {
-        self.resume && matches!(problem, Problem::Refused { code: NOT_FOUND | NOT_PUBLISHED | FENCED, .. })
+        self.resume
+            && matches!(
+                problem,
+                Problem::Refused {
+                    code: ErrorCode::NOT_FOUND | ErrorCode::NOT_PUBLISHED | ErrorCode::CLAIM_LOST,
+                    ..
+                }
+            )
     }
 
     async fn show(&self, metad: &Metad) -> Result<v1::Volume, Problem> {
@@ -105,7 +106,8 @@ impl Claimant {
 
     /// Fails unless the device has the claim, or unless the name still denotes its snapshot.
     pub async fn standing(&self, metad: &Metad, ticket: u64) -> Result<Standing, Problem> {
-        let fenced = |message| Err(refusal(FENCED, message, "unmap the volume, and map it again"));
+        let fenced =
+            |message| Err(refusal(ErrorCode::CLAIM_LOST, message, "unmap the volume, and map it again"));
         if let Some(expected) = &self.published.snapshot {
             let found = find_snapshot(metad, &self.volume, &expected.name).await?;
             return match found.id == expected.id {
@@ -139,7 +141,7 @@ impl Claimant {
         best_node(nodes, &shares, failed, self.mapping).ok_or_else(|| {
             let message = format!("cannot open volume {}: no storage node accepts NBD over TCP", self.volume);
             refusal(
-                NOT_OPENED,
+                ErrorCode::DEVICE_NOT_OPENED,
                 message,
                 "set nbd_tcp in /etc/blockd/blockd.toml on the nodes, and restart blockd",
             )

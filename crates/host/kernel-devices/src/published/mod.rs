@@ -10,7 +10,7 @@ mod duplex;
 mod link;
 mod relay;
 
-pub use claim::{Claimant, NOT_FOUND, NOT_PUBLISHED, find_snapshot};
+pub use claim::{Claimant, find_snapshot};
 pub use credential::Store;
 pub use relay::{Relay, Status, next_state};
 

@@ -79,7 +79,10 @@ async fn a_leader_that_restarts_at_a_new_address_does_not_lead() {
     let moved = restart_at_new_ip(dir.path(), all.remove(0)).await;
     wait_until("another leader", async || all.iter().any(TestMetad::is_leader)).await;
     add_node(&[&all[0], &all[1]], "b").await;
-    assert_eq!(code(moved.client().list_nodes(v1::ListNodesRequest {}).await), api::error::NOT_LEADER);
+    assert_eq!(
+        code(moved.client().list_nodes(v1::ListNodesRequest {}).await),
+        proto::ErrorCode::NOT_LEADER.number()
+    );
     all.push(moved);
     set_addresses(&all, &all[2..]).await;
     stop(all).await;

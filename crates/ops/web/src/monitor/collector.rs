@@ -6,6 +6,7 @@ use api::telemetry::REPORT_INTERVAL;
 use api::v1::{CheckApiTokenResponse, ClusterSample, Health, HealthCheck, SampleRequest};
 use client::control::{Control, ControlError, Rpc};
 use platform::metrics::Page;
+use proto::health_codes;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -157,7 +158,7 @@ impl Monitor {
         };
         HealthCheck {
             health: Health::Err.into(),
-            code: "METAD_NO_QUORUM".into(),
+            code: health_codes::METAD_NO_QUORUM.into(),
             text,
             since_ms: None,
             action,

@@ -4,6 +4,7 @@
 //! and a query divides by their number. An idle volume is absent from the samples, and therefore costs nothing.
 
 use api::v1::{ClusterSample, IoRates};
+use proto::health_codes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -187,7 +188,7 @@ impl History {
     pub fn record(&mut self, sample: &ClusterSample) {
         let mut checks = sample.status.iter().flat_map(|status| &status.checks);
         // A wrong clock would make the whole history look outdated.
-        if checks.any(|check| check.code == "CLOCK_SKEW") {
+        if checks.any(|check| check.code == health_codes::CLOCK_SKEW) {
             return;
         }
         let secs = sample.time_ms / 1000;

@@ -6,6 +6,7 @@ use api::v1::{
     NodeReport, NodeSample, ReportResponse, SpaceReport, VolumeSample,
 };
 use proto::DriveId;
+use proto::health_codes;
 use proto::text::format_date;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -184,7 +185,7 @@ fn device_check(subject: &str, drive: DriveId, health: &DeviceHealth, wall_ms: u
     if health.passed == Some(false) {
         Some(check(
             Health::Warn,
-            "DRIVE_FAILING",
+            health_codes::DRIVE_FAILING,
             format!("{subject} fails its SMART self-assessment"),
             replace,
         ))
@@ -193,12 +194,12 @@ fn device_check(subject: &str, drive: DriveId, health: &DeviceHealth, wall_ms: u
         let action = format!("if the number keeps rising, {replace}");
         Some(HealthCheck {
             since_ms: Some(since_ms),
-            ..check(Health::Warn, "DRIVE_MEDIA_ERRORS", text, action)
+            ..check(Health::Warn, health_codes::DRIVE_MEDIA_ERRORS, text, action)
         })
     } else {
         let wear = health.wear_ratio.filter(|wear| *wear >= WEAR_WARNING)?;
         let text = format!("{subject} has used {:.0}% of its rated endurance", wear * 100.0);
-        Some(check(Health::Warn, "DRIVE_WEARING_OUT", text, replace))
+        Some(check(Health::Warn, health_codes::DRIVE_WEARING_OUT, text, replace))
     }
 }
 
@@ -209,7 +210,7 @@ fn certificate_check(node: &str, expires_ms: u64, lifetime: Duration, wall_ms: u
     (lead >= CERTIFICATE_WARNING_MIN && remaining < lead).then(|| {
         let text = format!("The certificate of node {node} expires at {}", format_date(expires_ms));
         let action = "blockd has not been able to renew it; its log gives the reason".to_owned();
-        check(Health::Warn, "CERTIFICATE_EXPIRING", text, action)
+        check(Health::Warn, health_codes::CERTIFICATE_EXPIRING, text, action)
     })
 }
 

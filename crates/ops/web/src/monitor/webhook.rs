@@ -5,6 +5,7 @@
 
 use super::{LocalMetad, View, severity_name};
 use api::v1::{Health, HealthCheck};
+use proto::health_codes;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -181,7 +182,7 @@ impl Notifier {
         };
         let (new, resolved) = (only_in(&problems, &self.announced), only_in(&self.announced, &problems));
         let is_sender = self.local.is_leader()
-            || new.iter().chain(&resolved).any(|check| check.code == "METAD_NO_QUORUM");
+            || new.iter().chain(&resolved).any(|check| check.code == health_codes::METAD_NO_QUORUM);
         let url = self.local.webhook().filter(|_| is_sender && new.len() + resolved.len() > 0);
         match url {
             _ if self.delivery.is_some() => {}

@@ -12,6 +12,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Sse, sse};
 use client::control::Rpc;
+use proto::ErrorCode;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -42,9 +43,13 @@ pub async fn follow_cluster(
     });
     let after = after.transpose()?;
     let permit = app.streams.clone().try_acquire_owned().map_err(|_| {
-        Error::new(StatusCode::TOO_MANY_REQUESTS, 2615, "this metad cannot serve another event stream")
-            .cause(format!("{STREAMS_MAX} streams are open"))
-            .remedy("close some of them, or use another metad")
+        Error::new(
+            StatusCode::TOO_MANY_REQUESTS,
+            ErrorCode::TOO_MANY_STREAMS,
+            "this metad cannot serve another event stream",
+        )
+        .cause(format!("{STREAMS_MAX} streams are open"))
+        .remedy("close some of them, or use another metad")
     })?;
     let client = client.map(|Extension(client)| client).unwrap_or_default();
     let (sender, messages) = mpsc::channel(4);

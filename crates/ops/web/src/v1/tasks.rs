@@ -11,6 +11,7 @@ use axum::http::StatusCode;
 use backup::{BackupWork, Record, RestoreWork, Stored, TaskCounter, TaskId, Work};
 use client::control::Rpc;
 use client::records::{self, Commit};
+use proto::error::{ErrorCode, Failure};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use utoipa::ToSchema;
@@ -69,8 +70,8 @@ impl From<&backup::Task> for Task {
             done_bytes: task.done_bytes,
             total_bytes: task.total_bytes,
             message: task.message.clone(),
-            reason: task.failure.as_ref().map(ToString::to_string).unwrap_or_default(),
-            error: task.failure.as_ref().map(|failure| format!("E{}", failure.code)),
+            reason: task.failure.as_ref().map(Failure::summary).unwrap_or_default(),
+            error: task.failure.as_ref().map(|failure| failure.code.to_string()),
         }
     }
 }
@@ -90,7 +91,7 @@ async fn fetch_task(app: &App, caller: &Caller, id: &str) -> Result<Stored<backu
     let parsed =
         TaskId::parse(id).ok_or_else(|| Error::malformed(format!("\"{id}\" is not a task id such as t7")))?;
     fetch(app, caller, &parsed.record_name()).await?.ok_or_else(|| {
-        Error::new(StatusCode::NOT_FOUND, 2833, format!("task {id} does not exist"))
+        Error::new(StatusCode::NOT_FOUND, ErrorCode::UNKNOWN_TASK, format!("task {id} does not exist"))
             .cause("a task is forgotten some time after its end")
             .remedy("GET /api/v1/tasks lists the tasks")
     })
@@ -116,7 +117,7 @@ async fn commit<T, F: Future<Output = Result<(Commit, T)>>>(
         let (commit, prepared) = prepare().await?;
         attempts += 1;
         match app.change(caller, commit.request(), Rpc::commit_records).await {
-            Err(error) if error.has_code(2810) && attempts < ATTEMPTS => {}
+            Err(error) if error.has_code(ErrorCode::RECORD_CHANGED) && attempts < ATTEMPTS => {}
             result => return result.map(|_| prepared),
         }
     }
@@ -132,9 +133,12 @@ pub async fn cancel_task(State(app): Shared, caller: By, Path(id): Path<String>)
         let task = fetch_task(&app, &caller, &id).await?;
         if task.value.state.has_ended() {
             let cause = format!("its state is {}", task.value.state.as_str());
-            return Err(
-                Error::new(StatusCode::CONFLICT, 2833, format!("task {id} has already ended")).cause(cause)
-            );
+            return Err(Error::new(
+                StatusCode::CONFLICT,
+                ErrorCode::UNKNOWN_TASK,
+                format!("task {id} has already ended"),
+            )
+            .cause(cause));
         }
         Ok((records::cancellation(&task), StatusCode::NO_CONTENT))
     };
@@ -215,9 +219,13 @@ pub async fn start_restore(
     let NewRestore { repository, backup, name: volume, size_bytes: size, properties } = body;
     let request = v1::ShowVolumeRequest { name: volume.clone(), ..Default::default() };
     match app.call_as(&caller, request, Rpc::show_volume).await {
-        Ok(_) => Err(Error::new(StatusCode::CONFLICT, 2826, format!("volume {volume} already exists"))
-            .cause("a restore never overwrites a volume")
-            .remedy("restore under another name, and then rename the volumes")),
+        Ok(_) => Err(Error::new(
+            StatusCode::CONFLICT,
+            ErrorCode::UNUSABLE_RESTORE_TARGET,
+            format!("volume {volume} already exists"),
+        )
+        .cause("a restore never overwrites a volume")
+        .remedy("restore under another name, and then rename the volumes")),
         Err(error) if error.status == StatusCode::NOT_FOUND => {
             let work = RestoreWork { repository, backup, volume, size, properties, bwlimit: None };
             submit(&app, &caller, Work::Restore(work)).await

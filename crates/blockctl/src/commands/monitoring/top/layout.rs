@@ -196,7 +196,7 @@ pub fn frame(state: &mut State, width: usize, height: usize) -> Vec<Line> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::CliError;
+    use crate::error::Failure;
     use api::v1::{DriveSample, IoRates, NodeSample, VolumeSample, VolumeSummary};
 
     /// Returns a cluster with 30 idle volumes, a busy one, and a snapshot whose request is stalled.
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn every_view_fits_every_screen() {
-        let error = Some(CliError::usage("no leader", ""));
+        let error = Some(Failure::usage("no leader", ""));
         for mut state in
             [state(), State { error: error.clone(), ..state() }, State { error, ..State::default() }]
         {

@@ -11,7 +11,7 @@ mod overview;
 mod screen;
 
 use crate::context::Context;
-use crate::error::{CliError, Result};
+use crate::error::{Failure, Result};
 use crate::output::{Format, Output};
 use crate::watch;
 use api::telemetry::REPORT_INTERVAL;
@@ -96,7 +96,7 @@ struct State {
     /// The latest data that has arrived.
     overview: Option<Overview>,
     /// Why the data is outdated.
-    error: Option<CliError>,
+    error: Option<Failure>,
 }
 
 impl State {
@@ -127,7 +127,7 @@ impl State {
 }
 
 async fn run_live(control: Control, mut state: State) -> Result<Output> {
-    let mut screen = Screen::open().map_err(|error| CliError::io("the terminal", &error))?;
+    let mut screen = Screen::open().map_err(|error| Failure::io("the terminal", &error))?;
     // The requests run beside the keyboard, which therefore responds while there is no leader.
     let (sender, mut results) = mpsc::channel(1);
     let mut source = Source::new(control);

@@ -7,6 +7,7 @@ use crate::api::view::{DaemonView, Health, HealthCheck, VersionsView};
 use crate::leader::service::{ProposalKey, Service};
 use crate::state::MetaState;
 use proto::compat::Build;
+use proto::health_codes;
 use proto::{Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -62,7 +63,7 @@ impl Service {
         let lasted = self.now.since((*since)?);
         (lasted >= MIXED_WARN_AFTER).then(|| HealthCheck {
             health: Health::Warn,
-            code: "CLUSTER_VERSIONS_MIXED".into(),
+            code: health_codes::CLUSTER_VERSIONS_MIXED.into(),
             message: format!(
                 "The daemons run different releases: {}",
                 Vec::from_iter(versions.clone()).join(", ")

@@ -15,6 +15,7 @@ use crate::leader::status::overcommit::{RawSizes, capacity_check};
 use crate::state::MetaState;
 use crate::state::model::{DownCause, Fill};
 use crate::state::pools::rules::Placements;
+use proto::health_codes;
 use proto::text::format_size;
 use proto::{BranchId, DriveId};
 use std::collections::BTreeSet;
@@ -140,7 +141,7 @@ impl Service {
         add(
             totals.unavailable,
             Health::Err,
-            "VOLUME_UNAVAILABLE",
+            health_codes::VOLUME_UNAVAILABLE,
             format!(
                 "{} with data that has no reachable in-sync replica",
                 counted(totals.unavailable, "volume")
@@ -150,7 +151,7 @@ impl Service {
         add(
             totals.waiting,
             Health::Err,
-            "VOLUME_BELOW_MIN",
+            health_codes::VOLUME_BELOW_MIN,
             format!(
                 "{} with too few in-sync replicas; writes are blocked",
                 counted(totals.waiting, "volume")
@@ -160,7 +161,7 @@ impl Service {
         add(
             u32::try_from(totals.single.len()).unwrap_or(u32::MAX),
             Health::Warn,
-            "VOLUME_SINGLE_COPY",
+            health_codes::VOLUME_SINGLE_COPY,
             format!(
                 "{} running on a single copy: {}",
                 counted(totals.single.len(), "volume"),
@@ -183,7 +184,7 @@ impl Service {
         add(
             totals.degraded,
             Health::Warn,
-            "VOLUME_DEGRADED",
+            health_codes::VOLUME_DEGRADED,
             format!("{} degraded{unlisted}", counted(totals.degraded, "volume")),
             &action,
         );
@@ -201,7 +202,7 @@ impl Service {
             if let Some(left) = self.hold_down_left(state, *id) {
                 checks.push(HealthCheck {
                     health: Health::Warn,
-                    code: "NODE_FLAPPING".into(),
+                    code: health_codes::NODE_FLAPPING.into(),
                     message: format!(
                         "Node {} has gone down {} times in a row",
                         node.name,
@@ -232,7 +233,7 @@ impl Service {
             };
             checks.push(HealthCheck {
                 health: Health::Warn,
-                code: "NODE_DOWN".into(),
+                code: health_codes::NODE_DOWN.into(),
                 message: match cause {
                     DownCause::Stopped => format!("Node {} was stopped", node.name),
                     DownCause::NoHeartbeat | DownCause::Isolated => format!("Node {} is down", node.name),
@@ -249,7 +250,7 @@ impl Service {
             let (node, unused) = (state.node_name(drive.node), format_size(self.grown_by(state, *id)));
             checks.push(HealthCheck {
                 health: Health::Warn,
-                code: "DRIVE_GROWN".into(),
+                code: health_codes::DRIVE_GROWN.into(),
                 message: format!(
                     "Drive {id} on node {node} does not use the {unused} that were added to its device"
                 ),
@@ -292,7 +293,7 @@ impl Service {
             let found = if drive.rolled_back {
                 Some((
                     Health::Err,
-                    "DRIVE_ROLLED_BACK",
+                    health_codes::DRIVE_ROLLED_BACK,
                     "was restored from an image or copied".to_owned(),
                     format!(
                         "the drive is not in use; add a replacement with blockctl drive add, then run \
@@ -303,7 +304,7 @@ impl Service {
                 let when = if conditions.out.contains(id) { "" } else { " after down_out" };
                 Some((
                     Health::Warn,
-                    "DRIVE_DOWN",
+                    health_codes::DRIVE_DOWN,
                     "has failed".to_owned(),
                     self.capacity_to_evacuate(
                         state,
@@ -318,7 +319,12 @@ impl Service {
                 ))
             } else if self.is_unserved(state, *id) {
                 let action = "this is normal for a few seconds after blockd starts; otherwise see its log";
-                Some((Health::Warn, "DRIVE_NOT_SERVING", "is not serving".to_owned(), action.to_owned()))
+                Some((
+                    Health::Warn,
+                    health_codes::DRIVE_NOT_SERVING,
+                    "is not serving".to_owned(),
+                    action.to_owned(),
+                ))
             } else if let Some((fill, since)) = drive.fill {
                 since_ms = Some(since);
                 let (capacity, used) = self.space(state, *id);
@@ -328,7 +334,12 @@ impl Service {
             } else if !self.bad_blocks_on(state, *id).is_empty() {
                 let action =
                     "they are being repaired from other replicas; blockctl events lists unrecoverable blocks";
-                Some((Health::Warn, "DRIVE_BAD_BLOCKS", "has bad blocks".to_owned(), action.to_owned()))
+                Some((
+                    Health::Warn,
+                    health_codes::DRIVE_BAD_BLOCKS,
+                    "has bad blocks".to_owned(),
+                    action.to_owned(),
+                ))
             } else {
                 None
             };
@@ -349,7 +360,7 @@ impl Service {
 fn maintenance_checks(state: &MetaState) -> impl Iterator<Item = HealthCheck> {
     state.nodes().values().filter(|node| node.maintenance_ms.is_some()).map(|node| HealthCheck {
         health: Health::Warn,
-        code: "NODE_MAINTENANCE".into(),
+        code: health_codes::NODE_MAINTENANCE.into(),
         message: format!(
             "Node {} is {}in maintenance",
             node.name,
@@ -367,7 +378,7 @@ fn maintenance_checks(state: &MetaState) -> impl Iterator<Item = HealthCheck> {
 fn unreplicated_check(volumes: u32) -> Option<HealthCheck> {
     (volumes > 0).then(|| HealthCheck {
         health: Health::Warn,
-        code: "VOLUME_NOT_REPLICATED".into(),
+        code: health_codes::VOLUME_NOT_REPLICATED.into(),
         message: format!("{} stored on one node only", counted(volumes, "volume")),
         since_ms: None,
         action: "add a drive on another node, and a second copy is created automatically".into(),
@@ -376,9 +387,9 @@ fn unreplicated_check(volumes: u32) -> Option<HealthCheck> {
 
 fn fill_check(subject: &str, fill: Fill, percent: u64, full: u64) -> (Health, &'static str, String, String) {
     let (health, code) = match fill {
-        Fill::Warn => (Health::Warn, "DRIVE_USAGE_HIGH"),
-        Fill::Critical => (Health::Err, "DRIVE_NEARLY_FULL"),
-        Fill::Full => (Health::Err, "DRIVE_FULL"),
+        Fill::Warn => (Health::Warn, health_codes::DRIVE_USAGE_HIGH),
+        Fill::Critical => (Health::Err, health_codes::DRIVE_NEARLY_FULL),
+        Fill::Full => (Health::Err, health_codes::DRIVE_FULL),
     };
     let action = match fill {
         Fill::Full => "writes that allocate space on it fail with ENOSPC".to_owned(),
@@ -401,13 +412,13 @@ fn frozen_checks(state: &MetaState, checks: &mut Vec<HealthCheck>) {
             0 => "see blockctl volume list and blockctl volume show".to_owned(),
             n => format!("start the nodes whose drives have not reported their replicas ({n} missing)"),
         };
-        add(Health::Err, "VOLUME_FROZEN", text, action);
+        add(Health::Err, health_codes::VOLUME_FROZEN, text, action);
     }
     let unknown: BTreeSet<BranchId> =
         state.found.keys().map(|(b, _)| *b).filter(|b| !state.branches().contains_key(b)).collect();
     if !unknown.is_empty() {
         let text =
             format!("{} found on the drives but missing from the metadata", counted(unknown.len(), "volume"));
-        add(Health::Warn, "VOLUME_FOUND", text, "see blockctl cluster orphans".to_owned());
+        add(Health::Warn, health_codes::VOLUME_FOUND, text, "see blockctl cluster orphans".to_owned());
     }
 }

@@ -3,6 +3,7 @@
 use crate::api::view::{Health, HealthCheck};
 use crate::state::MetaState;
 use crate::state::model::Branch;
+use proto::health_codes;
 use proto::text::format_size;
 
 /// The bytes to which the volumes can grow, with their copies.
@@ -32,7 +33,11 @@ pub(super) fn capacity_check(
     };
     if state.drives().is_empty() {
         let message = "The cluster has no drives, so it cannot store volumes".to_owned();
-        return warning("CLUSTER_NO_DRIVES", message, "run blockctl drive add on each storage node");
+        return warning(
+            health_codes::CLUSTER_NO_DRIVES,
+            message,
+            "run blockctl drive add on each storage node",
+        );
     }
     let provisioned = sizes.sum;
     // One huge thin volume is a common way to avoid resizing, and no danger while the cluster is mostly empty.
@@ -48,7 +53,7 @@ pub(super) fn capacity_check(
         percent(provisioned)
     );
     warning(
-        "CLUSTER_OVERCOMMITTED",
+        health_codes::CLUSTER_OVERCOMMITTED,
         message,
         "add drives before the volumes fill them, or raise overcommit_percent",
     )

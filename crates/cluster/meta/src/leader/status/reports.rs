@@ -9,6 +9,7 @@ use crate::leader::service::Service;
 use crate::state::MetaState;
 use proto::NodeId;
 use proto::control::health::{Stall, StallCause};
+use proto::health_codes;
 
 impl Service {
     /// Returns the node's heartbeat if it is recent and its sender is still connected. The watch stream of a
@@ -26,7 +27,7 @@ impl Service {
                 let (cause, action) = describe_stall(state, &node.name, stall);
                 checks.push(HealthCheck {
                     health: Health::Err,
-                    code: "VOLUME_STALLED".into(),
+                    code: health_codes::VOLUME_STALLED.into(),
                     message: format!(
                         "I/O of volume {} on node {} is stalled: {cause}",
                         stall.volume, node.name
@@ -54,7 +55,7 @@ impl Service {
         if !unreported.is_empty() {
             checks.push(HealthCheck {
                 health: Health::Warn,
-                code: "NODE_UNREPORTED".into(),
+                code: health_codes::NODE_UNREPORTED.into(),
                 message: format!("The metad leader has no current report from {}", unreported.join(", ")),
                 since_ms: None,
                 action: "this is normal for a few seconds after a restart or an election; check again".into(),

@@ -4,7 +4,7 @@ use super::UserRole;
 use super::web::WebEvent;
 use crate::api::refusal::AdminRefusal;
 use crate::state::settings::format_ms;
-use proto::exit;
+use proto::ErrorCode;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use tenancy::roles::Rights;
@@ -135,16 +135,16 @@ impl AccessRefusal {
         AccessRefusal::Forbidden { caller: caller.into(), rights: rights.clone(), action: action.into() }
     }
 
-    /// Returns the error code and the exit code.
-    pub(crate) fn codes(&self) -> (u16, u8) {
+    /// Returns the error code.
+    pub(crate) fn code(&self) -> ErrorCode {
         match self {
-            AccessRefusal::NodeOnly => (1003, exit::PERMISSION),
-            AccessRefusal::Forbidden { .. } => (2101, exit::PERMISSION),
-            AccessRefusal::MetadExists { .. } => (2104, exit::CONFLICT),
-            AccessRefusal::MetadWasRemoved => (2102, exit::PERMISSION),
-            AccessRefusal::NoMetad { .. } => (1905, exit::NOT_FOUND),
-            AccessRefusal::UserExists { .. } | AccessRefusal::ApiTokenExists { .. } => (1008, exit::CONFLICT),
-            AccessRefusal::NoUser { .. } | AccessRefusal::NoApiToken { .. } => (1007, exit::NOT_FOUND),
+            AccessRefusal::NodeOnly => ErrorCode::INVALID_JOIN_TOKEN,
+            AccessRefusal::Forbidden { .. } => ErrorCode::FORBIDDEN,
+            AccessRefusal::MetadExists { .. } => ErrorCode::METAD_ENROLLED,
+            AccessRefusal::MetadWasRemoved => ErrorCode::CERTIFICATE_REVOKED,
+            AccessRefusal::NoMetad { .. } => ErrorCode::NOT_A_MEMBER,
+            AccessRefusal::UserExists { .. } | AccessRefusal::ApiTokenExists { .. } => ErrorCode::NAME_IN_USE,
+            AccessRefusal::NoUser { .. } | AccessRefusal::NoApiToken { .. } => ErrorCode::NOT_FOUND,
         }
     }
 

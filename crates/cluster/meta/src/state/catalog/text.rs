@@ -3,7 +3,7 @@
 use super::property::exact_size;
 use super::{Owner, Property, Source};
 use crate::api::refusal::AdminRefusal;
-use proto::exit;
+use proto::ErrorCode;
 use proto::text::format_size;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -123,20 +123,20 @@ impl CatalogRefusal {
         CatalogRefusal::InUse { object, users, more }
     }
 
-    /// Returns the error code and the exit code.
-    pub(crate) fn codes(&self) -> (u16, u8) {
+    /// Returns the error code.
+    pub(crate) fn code(&self) -> ErrorCode {
         match self {
-            CatalogRefusal::UnknownProperty { .. } => (2700, exit::USAGE),
-            CatalogRefusal::BadValue { .. } | CatalogRefusal::Reserved { .. } => (2701, exit::USAGE),
-            CatalogRefusal::OnlyAtCreation { .. } => (2702, exit::USAGE),
-            CatalogRefusal::NotFound { .. } | CatalogRefusal::NoPool { .. } => (1007, exit::NOT_FOUND),
-            CatalogRefusal::Exists { .. } => (1008, exit::CONFLICT),
-            CatalogRefusal::InUse { .. } | CatalogRefusal::Preset { .. } => (2703, exit::STATE),
-            CatalogRefusal::TooLarge { .. } => (2704, exit::FULL),
-            CatalogRefusal::QuotaExceeded { .. } => (2705, exit::FULL),
-            CatalogRefusal::Overcommitted { .. } => (2706, exit::FULL),
-            CatalogRefusal::TooManySnapshots { .. } => (2707, exit::FULL),
-            CatalogRefusal::TooMany { .. } => (2708, exit::FULL),
+            CatalogRefusal::UnknownProperty { .. } => ErrorCode::UNKNOWN_PROPERTY,
+            CatalogRefusal::BadValue { .. } | CatalogRefusal::Reserved { .. } => ErrorCode::INVALID_PROPERTY,
+            CatalogRefusal::OnlyAtCreation { .. } => ErrorCode::FIXED_PROPERTY,
+            CatalogRefusal::NotFound { .. } | CatalogRefusal::NoPool { .. } => ErrorCode::NOT_FOUND,
+            CatalogRefusal::Exists { .. } => ErrorCode::NAME_IN_USE,
+            CatalogRefusal::InUse { .. } | CatalogRefusal::Preset { .. } => ErrorCode::DEFINITION_IN_USE,
+            CatalogRefusal::TooLarge { .. } => ErrorCode::VOLUME_TOO_LARGE,
+            CatalogRefusal::QuotaExceeded { .. } => ErrorCode::PROJECT_QUOTA,
+            CatalogRefusal::Overcommitted { .. } => ErrorCode::OVERCOMMITTED,
+            CatalogRefusal::TooManySnapshots { .. } => ErrorCode::SNAPSHOT_LIMIT,
+            CatalogRefusal::TooMany { .. } => ErrorCode::TOO_MANY_DEFINITIONS,
         }
     }
 

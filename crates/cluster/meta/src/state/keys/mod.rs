@@ -22,6 +22,7 @@ use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::event::EventKind;
 use crate::state::rows::Key;
+use proto::health_codes;
 use proto::keys::{BranchKeys, DataKeyId, WrappedKey};
 use proto::{BranchId, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -176,7 +177,7 @@ impl MetaState {
         let names = Vec::from_iter(names);
         (!names.is_empty()).then(|| HealthCheck {
             health: Health::Err,
-            code: "KEY_MISSING".into(),
+            code: health_codes::KEY_MISSING.into(),
             message: format!(
                 "A key is missing for {}: {}",
                 counted(names.len(), "volume"),

@@ -3,7 +3,7 @@
 use crate::api::counted;
 use crate::api::refusal::AdminRefusal;
 use crate::state::catalog::Source;
-use proto::exit;
+use proto::ErrorCode;
 use proto::keys::DataKeyId;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -68,15 +68,15 @@ impl From<KeyRefusal> for AdminRefusal {
 }
 
 impl KeyRefusal {
-    /// Returns the error code and the exit code.
-    pub(crate) fn codes(&self) -> (u16, u8) {
+    /// Returns the error code.
+    pub(crate) fn code(&self) -> ErrorCode {
         match self {
-            KeyRefusal::KeyNeeded => (2800, exit::PRECONDITION),
-            KeyRefusal::NotFound { .. } => (1007, exit::NOT_FOUND),
-            KeyRefusal::InUse { .. } => (2803, exit::STATE),
+            KeyRefusal::KeyNeeded => ErrorCode::KEY_UNAVAILABLE,
+            KeyRefusal::NotFound { .. } => ErrorCode::NOT_FOUND,
+            KeyRefusal::InUse { .. } => ErrorCode::KEY_IN_USE,
             KeyRefusal::Required { .. }
             | KeyRefusal::SourceEncrypted { .. }
-            | KeyRefusal::Unencrypted { .. } => (2804, exit::PRECONDITION),
+            | KeyRefusal::Unencrypted { .. } => ErrorCode::ENCRYPTION_REQUIRED,
         }
     }
 

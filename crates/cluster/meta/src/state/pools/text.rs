@@ -5,7 +5,7 @@ use crate::api::counted;
 use crate::api::refusal::AdminRefusal;
 use crate::api::refusal_text::abbreviate;
 use proto::text::format_size;
-use proto::{DriveId, exit};
+use proto::{DriveId, ErrorCode};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -100,19 +100,19 @@ impl From<PoolRefusal> for AdminRefusal {
 }
 
 impl PoolRefusal {
-    /// Returns the error code and the exit code.
-    pub(crate) fn codes(&self) -> (u16, u8) {
+    /// Returns the error code.
+    pub(crate) fn code(&self) -> ErrorCode {
         match self {
-            PoolRefusal::NoSuchPool { .. } | PoolRefusal::NoSuchZone { .. } => (1007, exit::NOT_FOUND),
-            PoolRefusal::PoolExists { .. } => (1008, exit::CONFLICT),
-            PoolRefusal::TooManyPools { .. } => (2730, exit::FULL),
-            PoolRefusal::PoolInUse { .. } | PoolRefusal::DefaultPool => (2731, exit::STATE),
-            PoolRefusal::NotInPool { .. } => (2732, exit::STATE),
-            PoolRefusal::PoolRequired { .. } => (2733, exit::PRECONDITION),
-            PoolRefusal::TooFewDomains { .. } => (2734, exit::PRECONDITION),
-            PoolRefusal::DrivesNeeded { .. } => (2735, exit::PRECONDITION),
-            PoolRefusal::NoCapacity { .. } => (2736, exit::FULL),
-            PoolRefusal::BadDomain { .. } | PoolRefusal::BadMedia { .. } => (2737, exit::USAGE),
+            PoolRefusal::NoSuchPool { .. } | PoolRefusal::NoSuchZone { .. } => ErrorCode::NOT_FOUND,
+            PoolRefusal::PoolExists { .. } => ErrorCode::NAME_IN_USE,
+            PoolRefusal::TooManyPools { .. } => ErrorCode::TOO_MANY_POOLS,
+            PoolRefusal::PoolInUse { .. } | PoolRefusal::DefaultPool => ErrorCode::POOL_IN_USE,
+            PoolRefusal::NotInPool { .. } => ErrorCode::DRIVE_IN_OTHER_POOL,
+            PoolRefusal::PoolRequired { .. } => ErrorCode::POOL_REQUIRED,
+            PoolRefusal::TooFewDomains { .. } => ErrorCode::TOO_FEW_DOMAINS,
+            PoolRefusal::DrivesNeeded { .. } => ErrorCode::DRIVES_NEEDED,
+            PoolRefusal::NoCapacity { .. } => ErrorCode::POOL_FULL,
+            PoolRefusal::BadDomain { .. } | PoolRefusal::BadMedia { .. } => ErrorCode::INVALID_PLACEMENT,
         }
     }
 

@@ -1,7 +1,7 @@
 //! The events and refusals that concern publications and retired volumes, and their wording.
 
 use crate::api::refusal::AdminRefusal;
-use proto::exit;
+use proto::ErrorCode;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -65,13 +65,13 @@ impl From<ProvisioningRefusal> for AdminRefusal {
 }
 
 impl ProvisioningRefusal {
-    /// Returns the error code and the exit code.
-    pub(crate) fn codes(&self) -> (u16, u8) {
+    /// Returns the error code.
+    pub(crate) fn code(&self) -> ErrorCode {
         match self {
-            ProvisioningRefusal::Published { .. } => (2500, exit::STATE),
-            ProvisioningRefusal::NotPublished { .. } => (2501, exit::STATE),
-            ProvisioningRefusal::Fenced { .. } => (2502, exit::STATE),
-            ProvisioningRefusal::BadHost => (1006, exit::USAGE),
+            ProvisioningRefusal::Published { .. } => ErrorCode::PUBLISHED,
+            ProvisioningRefusal::NotPublished { .. } => ErrorCode::NOT_PUBLISHED,
+            ProvisioningRefusal::Fenced { .. } => ErrorCode::CLAIM_LOST,
+            ProvisioningRefusal::BadHost => ErrorCode::INVALID_NAME,
         }
     }
 

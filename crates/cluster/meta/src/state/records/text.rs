@@ -1,7 +1,7 @@
 //! The events and refusals that concern records and holds, and their wording.
 
 use crate::api::refusal::AdminRefusal;
-use proto::exit;
+use proto::ErrorCode;
 use serde::{Deserialize, Serialize};
 
 /// An event that a client has reported with a commit.
@@ -34,12 +34,12 @@ impl From<RecordRefusal> for AdminRefusal {
 }
 
 impl RecordRefusal {
-    /// Returns the error code and the exit code.
-    pub(crate) fn codes(&self) -> (u16, u8) {
+    /// Returns the error code.
+    pub(crate) fn code(&self) -> ErrorCode {
         match self {
-            RecordRefusal::Conflict { .. } => (2810, exit::CONFLICT),
-            RecordRefusal::Invalid { .. } => (2811, exit::USAGE),
-            RecordRefusal::Held { .. } => (2812, exit::STATE),
+            RecordRefusal::Conflict { .. } => ErrorCode::RECORD_CHANGED,
+            RecordRefusal::Invalid { .. } => ErrorCode::INVALID_RECORD,
+            RecordRefusal::Held { .. } => ErrorCode::VOLUME_HELD,
         }
     }
 

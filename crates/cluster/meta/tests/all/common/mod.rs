@@ -15,8 +15,8 @@ use proto::control::{
     Attached, ChangeCause, ChunkChange, MetaRefusal, MetaResponse, SessionKind, StoredReplica, VolumeRef,
 };
 use proto::{
-    BranchId, ChunkIndex, ClusterId, Configuration, DriveId, Epoch, Generation, Geometry, Incarnation,
-    LogIndex, MemberState, MountId, NodeId, ProcessNumber, RequestId, VolumeId,
+    BranchId, ChunkIndex, ClusterId, Configuration, DriveId, Epoch, ErrorCode, Generation, Geometry,
+    Incarnation, LogIndex, MemberState, MountId, NodeId, ProcessNumber, RequestId, VolumeId,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -128,7 +128,7 @@ impl World {
     }
     /// Applies an operator's command that must be refused, and returns the error code.
     #[track_caller]
-    pub fn refusal_code(&mut self, op: Op) -> u16 {
+    pub fn refusal_code(&mut self, op: Op) -> ErrorCode {
         self.admin(op).expect_err("the command is refused").code()
     }
     /// Applies a node's command.

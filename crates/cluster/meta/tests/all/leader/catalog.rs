@@ -4,17 +4,12 @@ use super::pools::fleet;
 use crate::common::fleet::*;
 use meta::catalog::{CatalogRequest, Config, Edits, Owner, WriteMode, property};
 use meta::{AdminRequest, AdminResponse, Class, ClassChange};
+use proto::ErrorCode;
 use proto::Span;
 use proto::qos::Limits;
 use schedule::Retention;
 
 const MIB: u64 = 1 << 20;
-const NOT_FOUND: u16 = 1007;
-const IN_USE: u16 = 2703;
-const TOO_LARGE: u16 = 2704;
-const QUOTA: u16 = 2705;
-const OVERCOMMITTED: u16 = 2706;
-const SNAPSHOTS: u16 = 2707;
 
 fn edits(owner: Owner, pairs: &str) -> Edits {
     property::parse(owner, pairs.split(' ').filter_map(|pair| pair.split_once('=')))
@@ -27,11 +22,11 @@ pub(super) fn config(pairs: &str) -> Config {
 
 /// The requests of these tests. Each returns the code of a refusal.
 impl Fleet {
-    pub(super) fn code(&mut self, request: AdminRequest) -> Result<(), u16> {
+    pub(super) fn code(&mut self, request: AdminRequest) -> Result<(), ErrorCode> {
         self.admin_delayed(request).map(drop).map_err(|refusal| refusal.code())
     }
 
-    pub(super) fn define(&mut self, owner: Owner, name: &str, pairs: &str) -> Result<(), u16> {
+    pub(super) fn define(&mut self, owner: Owner, name: &str, pairs: &str) -> Result<(), ErrorCode> {
         let (name, edits) = (name.to_owned(), edits(owner, pairs));
         self.code(AdminRequest::Catalog(CatalogRequest::Define {
             owner,
@@ -41,11 +36,11 @@ impl Fleet {
         }))
     }
 
-    fn undefine(&mut self, owner: Owner, name: &str) -> Result<(), u16> {
+    fn undefine(&mut self, owner: Owner, name: &str) -> Result<(), ErrorCode> {
         self.code(AdminRequest::Catalog(CatalogRequest::Delete { owner, name: name.into() }))
     }
 
-    pub(super) fn create_with(&mut self, name: &str, mib: u64, pairs: &str) -> Result<(), u16> {
+    pub(super) fn create_with(&mut self, name: &str, mib: u64, pairs: &str) -> Result<(), ErrorCode> {
         let (class, config) = (Class { automatic: true, ..Class::default() }, config(pairs));
         let (name, size) = (name.to_owned(), mib * MIB);
         self.code(AdminRequest::VolumeCreate { name, size, chunk_shift: None, class, prefer: None, config })?;
@@ -53,7 +48,7 @@ impl Fleet {
         Ok(())
     }
 
-    fn clone_with(&mut self, source: &str, name: &str, pairs: &str) -> Result<(), u16> {
+    fn clone_with(&mut self, source: &str, name: &str, pairs: &str) -> Result<(), ErrorCode> {
         let id = u128::from(self.state.applied().0);
         let (source, name, config) = (source.to_owned(), name.to_owned(), config(pairs));
         let (size, class, prefer) = (None, None, None);
@@ -71,7 +66,7 @@ impl Fleet {
         Ok(())
     }
 
-    pub(super) fn configure(&mut self, name: &str, pairs: &str) -> Result<(), u16> {
+    pub(super) fn configure(&mut self, name: &str, pairs: &str) -> Result<(), ErrorCode> {
         let (name, change, config) = (name.to_owned(), ClassChange::default(), config(pairs));
         self.code(AdminRequest::Catalog(CatalogRequest::Configure { name, change, config }))
     }
@@ -113,7 +108,7 @@ fn limits_follow_the_class_and_project_but_placement_does_not() {
         (Limits::default(), "3 (local)".into())
     );
     fleet.configure("lab/v", "iops=inherit").unwrap();
-    assert_eq!(fleet.configure("lab/v", "iops=770 pool=default"), Err(2702));
+    assert_eq!(fleet.configure("lab/v", "iops=770 pool=default"), Err(ErrorCode::FIXED_PROPERTY));
     assert_eq!(fleet.configure("lab/v", "iops=770 copies=5").map_err(drop), Err(()));
     fleet.restart_metads();
     assert_eq!(fleet.limits_of("lab/v").iops, 500, "a refused change has no effect");
@@ -129,7 +124,7 @@ fn a_clone_is_configured_like_its_source_only_within_its_project() {
     assert_eq!((fleet.show("a/w").class.copies, fleet.limits_of("a/w").iops), (2, 700));
     fleet.clone_with("a/v", "b/w", "").unwrap();
     assert_eq!((fleet.show("b/w").class.copies, fleet.limits_of("b/w").iops), (3, 5000));
-    assert_eq!(fleet.clone_with("a/v", "c/w", ""), Err(NOT_FOUND));
+    assert_eq!(fleet.clone_with("a/v", "c/w", ""), Err(ErrorCode::NOT_FOUND));
 }
 
 #[test]
@@ -143,26 +138,42 @@ fn no_way_into_a_project_exceeds_its_quota() {
     let resize =
         |name: &str, mib| AdminRequest::VolumeResize { name: name.into(), size: mib * MIB, shrink: None };
     let restore = |to: &str| AdminRequest::VolumeRestore { name: "p2/x".into(), to: Some(to.into()) };
-    assert_eq!(fleet.create_with("p/c", 5, ""), Err(QUOTA));
-    assert_eq!(fleet.create_with("p/a", 12, ""), Err(1008), "a repeated creation reports the conflict");
-    assert_eq!(fleet.clone_with("outside", "p/c", ""), Err(QUOTA));
-    assert_eq!((fleet.code(resize("p/b", 9)), fleet.code(resize("p/a", 13))), (Err(QUOTA), Err(TOO_LARGE)));
+    assert_eq!(fleet.create_with("p/c", 5, ""), Err(ErrorCode::PROJECT_QUOTA));
+    assert_eq!(
+        fleet.create_with("p/a", 12, ""),
+        Err(ErrorCode::NAME_IN_USE),
+        "a repeated creation reports the conflict"
+    );
+    assert_eq!(fleet.clone_with("outside", "p/c", ""), Err(ErrorCode::PROJECT_QUOTA));
+    assert_eq!(
+        (fleet.code(resize("p/b", 9)), fleet.code(resize("p/a", 13))),
+        (Err(ErrorCode::PROJECT_QUOTA), Err(ErrorCode::VOLUME_TOO_LARGE))
+    );
     assert_eq!(
         fleet.code(AdminRequest::VolumeRename { name: "outside".into(), to: "p/c".into() }),
-        Err(QUOTA)
+        Err(ErrorCode::PROJECT_QUOTA)
     );
     fleet.code(delete_request("p2/x", false, false)).unwrap();
-    assert_eq!((fleet.code(restore("p/x")), fleet.code(restore("q/x"))), (Err(QUOTA), Err(NOT_FOUND)));
+    assert_eq!(
+        (fleet.code(restore("p/x")), fleet.code(restore("q/x"))),
+        (Err(ErrorCode::PROJECT_QUOTA), Err(ErrorCode::NOT_FOUND))
+    );
     fleet.code(resize("p/b", 8)).unwrap();
 
     fleet.define(Owner::Project, "p", "quota=1MiB").unwrap();
     fleet.code(AdminRequest::VolumeRename { name: "p/a".into(), to: "p/renamed".into() }).unwrap();
-    assert_eq!(fleet.undefine(Owner::Project, "p2"), Err(IN_USE), "its volume is in the trash");
+    assert_eq!(
+        fleet.undefine(Owner::Project, "p2"),
+        Err(ErrorCode::DEFINITION_IN_USE),
+        "its volume is in the trash"
+    );
     fleet.code(restore("x")).unwrap();
     fleet.undefine(Owner::Project, "p2").unwrap();
     for name in ["p/", "/v", "p/a/b", "p/.."] {
         assert!(
-            fleet.create_with(name, 1, "").is_err_and(|code| code != NOT_FOUND && code != QUOTA),
+            fleet
+                .create_with(name, 1, "")
+                .is_err_and(|code| code != ErrorCode::NOT_FOUND && code != ErrorCode::PROJECT_QUOTA),
             "{name}"
         );
     }
@@ -174,7 +185,7 @@ fn overcommit_counts_every_copy_of_every_volume_in_the_pool() {
     let drive_mib = fleet.state.drives().values().next().unwrap().capacity / MIB;
     fleet.define(Owner::Project, "p", "overcommit=2%").unwrap();
     fleet.create_with("outside", drive_mib / 100, "").unwrap();
-    assert_eq!(fleet.create_with("p/v", drive_mib / 50, ""), Err(OVERCOMMITTED));
+    assert_eq!(fleet.create_with("p/v", drive_mib / 50, ""), Err(ErrorCode::OVERCOMMITTED));
     fleet.create_with("p/v", drive_mib / 50, "copies=1").unwrap();
 }
 
@@ -182,27 +193,30 @@ fn overcommit_counts_every_copy_of_every_volume_in_the_pool() {
 fn the_snapshot_limit_counts_what_the_policy_of_the_class_retains() {
     let mut fleet = fleet(3);
     let (schedules, retention) = (vec!["daily".into()], Retention { last: 2, ..Retention::default() });
-    assert_eq!(fleet.define(Owner::Class, "c", "snapshot_policy=daily"), Err(NOT_FOUND));
+    assert_eq!(fleet.define(Owner::Class, "c", "snapshot_policy=daily"), Err(ErrorCode::NOT_FOUND));
     fleet
         .code(AdminRequest::PolicyCreate { name: "daily".into(), schedules, jitter_ms: 0, retention })
         .unwrap();
     fleet.define(Owner::Class, "c", "snapshot_policy=daily max_snapshots=1").unwrap();
-    assert_eq!(fleet.create_with("v", 8, "class=c"), Err(SNAPSHOTS));
-    assert_eq!(fleet.code(AdminRequest::PolicyDelete { name: "daily".into() }), Err(IN_USE));
+    assert_eq!(fleet.create_with("v", 8, "class=c"), Err(ErrorCode::SNAPSHOT_LIMIT));
+    assert_eq!(
+        fleet.code(AdminRequest::PolicyDelete { name: "daily".into() }),
+        Err(ErrorCode::DEFINITION_IN_USE)
+    );
 
     fleet.define(Owner::Class, "c", "snapshot_policy=daily max_snapshots=3").unwrap();
     fleet.create_with("v", 8, "class=c").unwrap();
     assert_eq!(fleet.property("v", "snapshot_policy"), "daily (class c)");
     fleet.code(snapshot_request("v", "a", 1)).unwrap();
-    assert_eq!(fleet.code(snapshot_request("v", "b", 2)), Err(SNAPSHOTS));
-    assert_eq!(fleet.undefine(Owner::Class, "c"), Err(IN_USE));
+    assert_eq!(fleet.code(snapshot_request("v", "b", 2)), Err(ErrorCode::SNAPSHOT_LIMIT));
+    assert_eq!(fleet.undefine(Owner::Class, "c"), Err(ErrorCode::DEFINITION_IN_USE));
 }
 
 #[test]
 fn a_preset_can_be_changed_and_reset_but_not_deleted() {
     let mut fleet = fleet(3);
     fleet.create_with("v", 8, "class=standard").unwrap();
-    assert_eq!(fleet.undefine(Owner::Class, "standard"), Err(IN_USE));
+    assert_eq!(fleet.undefine(Owner::Class, "standard"), Err(ErrorCode::DEFINITION_IN_USE));
     fleet.define(Owner::Class, "standard", "iops=110").unwrap();
     assert_eq!(fleet.limits_of("v").iops, 110);
     fleet.undefine(Owner::Class, "standard").unwrap();

@@ -3,7 +3,7 @@
 use crate::common::fleet::{Fleet, delete_request, snapshot_request};
 use meta::admin::SnapshotName;
 use meta::{AdminRefusal, AdminRequest, AdminResponse};
-use proto::{NodeId, Span};
+use proto::{ErrorCode, NodeId, Span};
 
 const MINUTE: u64 = 60_000;
 const YEAR: u64 = 365 * 24 * 60 * MINUTE;
@@ -103,12 +103,15 @@ fn a_jump_does_not_end_a_protection() {
     boot_with_clock(&mut fleet, RIGHT + YEAR, 1);
     let delete = || AdminRequest::SnapshotDelete { name: snapshot_name() };
     for request in [delete(), delete_request("v", true, false)] {
-        assert_eq!(fleet.admin(request).map_err(|refusal| refusal.code()), Err(1406));
+        assert_eq!(
+            fleet.admin(request).map_err(|refusal| refusal.code()),
+            Err(ErrorCode::SNAPSHOT_PROTECTED)
+        );
     }
     let soon = fleet.wall_ms() + 1000;
     assert_eq!(
         protect(&mut fleet, soon).map_err(|refusal| refusal.code()),
-        Err(1406),
+        Err(ErrorCode::SNAPSHOT_PROTECTED),
         "that would shorten it"
     );
     fleet.run(Span::secs(4 * 60));
@@ -120,12 +123,15 @@ fn a_protection_date_in_the_past_is_refused() {
     let mut fleet = fleet(3);
     fleet.admin(snapshot_request("v", "s", 1)).expect("sealed at once");
     let past = fleet.wall_ms() - 1;
-    assert_eq!(protect(&mut fleet, past).map_err(|refusal| refusal.code()), Err(1476));
+    assert_eq!(
+        protect(&mut fleet, past).map_err(|refusal| refusal.code()),
+        Err(ErrorCode::PROTECTION_IN_PAST)
+    );
     let mut create = snapshot_request("v", "t", 2);
     if let AdminRequest::SnapshotCreate { protect_until_ms, .. } = &mut create {
         *protect_until_ms = past;
     }
-    assert_eq!(fleet.admin(create).map_err(|refusal| refusal.code()), Err(1476));
+    assert_eq!(fleet.admin(create).map_err(|refusal| refusal.code()), Err(ErrorCode::PROTECTION_IN_PAST));
 }
 
 #[test]

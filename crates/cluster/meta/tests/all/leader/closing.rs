@@ -5,7 +5,7 @@ use crate::common::fleet::{Fleet, Purpose, delete_request, snapshot_request};
 use meta::admin::{ShrinkOptions, SnapshotName};
 use meta::{AdminRequest, ServiceEvent};
 use proto::control::{MetaRequest, SessionState};
-use proto::{BranchId, NodeId, Span};
+use proto::{BranchId, ErrorCode, NodeId, Span};
 
 /// Returns a cluster with a snapshot `v@s` and a guest on node 1.
 fn with_guest() -> (Fleet, BranchId) {
@@ -65,7 +65,10 @@ fn volume_that_is_in_use_is_refused_within_a_second() {
     let (mut fleet, _) = with_guest();
     for (id, request) in (2 << 64..).zip(requests_that_need_a_detached_volume()) {
         let token = fleet.submit(id, request);
-        assert_eq!(fleet.response(token, 1).map_err(|refusal| refusal.code()), Err(1203));
+        assert_eq!(
+            fleet.response(token, 1).map_err(|refusal| refusal.code()),
+            Err(ErrorCode::VOLUME_ATTACHED)
+        );
     }
 }
 
@@ -74,7 +77,7 @@ fn wait_ends_with_a_timeout_or_with_the_leadership() {
     let (mut fleet, branch) = with_guest();
     report_closing(&mut fleet, branch);
     let token = fleet.submit(2 << 64, delete_request("v", false, false));
-    assert_eq!(fleet.response(token, 5).map_err(|refusal| refusal.code()), Err(1203));
+    assert_eq!(fleet.response(token, 5).map_err(|refusal| refusal.code()), Err(ErrorCode::VOLUME_ATTACHED));
     let token = fleet.submit(3 << 64, delete_request("v", false, false));
     fleet.event(ServiceEvent::LostLeader);
     assert_eq!(fleet.admin_responses.get(&token), Some(&None));
@@ -85,7 +88,7 @@ fn node_can_be_removed_right_after_it_has_stopped() {
     let mut fleet = Fleet::new(3);
     let remove = || AdminRequest::NodeRemove { node: "n3".into() };
     let token = fleet.submit(1 << 64, remove());
-    assert_eq!(fleet.response(token, 1).map_err(|refusal| refusal.code()), Err(1104));
+    assert_eq!(fleet.response(token, 1).map_err(|refusal| refusal.code()), Err(ErrorCode::NODE_RUNNING));
     fleet.kill(3);
     let token = fleet.submit(2 << 64, remove());
     assert_eq!(fleet.response(token, 4).err(), None);

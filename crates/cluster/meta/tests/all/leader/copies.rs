@@ -4,7 +4,7 @@ use crate::common::fleet::{Fleet, clone_request, create_request, snapshot_reques
 use meta::admin::SnapshotName;
 use meta::view::{Health, WaitFor};
 use meta::{AdminRefusal, AdminRequest, AdminResponse, Class, ClassChange};
-use proto::{BranchId, Configuration, NodeId, Span};
+use proto::{BranchId, Configuration, ErrorCode, NodeId, Span};
 
 fn set(fleet: &mut Fleet, name: &str, copies: u8) -> Result<AdminResponse, AdminRefusal> {
     let change = ClassChange { copies: Some(copies), min_in_sync: None };
@@ -245,7 +245,7 @@ fn raising_the_copies_needs_enough_nodes_but_not_that_all_are_up() {
     let (mut fleet, branch) = volume_with_copies(3, 2);
     let idle = (1..=3).find(|n| fleet.replicas_on_node(branch, *n) == 0).expect("one node has no replica");
     fleet.kill_until_down(idle, 10);
-    assert_eq!(set(&mut fleet, "v", 4).map_err(|refusal| refusal.code()), Err(1207));
+    assert_eq!(set(&mut fleet, "v", 4).map_err(|refusal| refusal.code()), Err(ErrorCode::TOO_FEW_NODES));
     set(&mut fleet, "v", 3).expect("the third node exists");
     fleet.start(idle);
     until_all_have(&mut fleet, 3);

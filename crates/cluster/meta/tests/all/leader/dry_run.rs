@@ -5,6 +5,7 @@ use crate::common::*;
 use meta::admin::SnapshotName;
 use meta::model::Quota;
 use meta::{AdminRequest, AdminResponse};
+use proto::ErrorCode;
 
 const PASSED: AdminResult = Ok(AdminResponse::DryRunPassed);
 
@@ -38,7 +39,7 @@ fn a_dry_run_evaluates_the_command_that_follows_an_implicit_snapshot() {
     if let AdminRequest::VolumeClone { size, .. } = &mut smaller {
         *size = Some(MIB);
     }
-    assert_eq!(fleet.dry_run(2, smaller).unwrap_err().code(), 1501);
+    assert_eq!(fleet.dry_run(2, smaller).unwrap_err().code(), ErrorCode::CLONE_TOO_SMALL);
 
     let (mut fleet, _) = Fleet::with_volume(3, 32);
     fleet.settle(10);
@@ -54,6 +55,9 @@ fn a_dry_run_counts_its_earlier_requests() {
     fleet.admin(AdminRequest::VolumeQuota { name: "v".into(), quota }).unwrap();
     assert_eq!(fleet.dry_run(1, snapshot_request("v", "a", 1)), PASSED);
     assert_eq!(fleet.dry_run(1, snapshot_request("v", "b", 2)), PASSED);
-    assert_eq!(fleet.dry_run(1, snapshot_request("v", "c", 3)).unwrap_err().code(), 1602);
+    assert_eq!(
+        fleet.dry_run(1, snapshot_request("v", "c", 3)).unwrap_err().code(),
+        ErrorCode::SNAPSHOT_QUOTA
+    );
     assert_eq!(fleet.dry_run(2, snapshot_request("v", "c", 3)), PASSED);
 }

@@ -7,19 +7,22 @@ use meta::admin::SnapshotName;
 use meta::catalog::{Config, Owner};
 use meta::keys::KeyOp;
 use meta::{AdminRequest, Class, MetaState};
+use proto::ErrorCode;
 use proto::control::MetaRefusal;
 use proto::keys::{DataKeyId, WrappedKey};
-
-const KEY_NEEDED: u16 = 2800;
-const KEY_IN_USE: u16 = 2803;
-const MUST_BE_ENCRYPTED: u16 = 2804;
 
 fn wrapped(id: u64, wrapping_key: &str) -> WrappedKey {
     WrappedKey { id: DataKeyId(id), wrapping_key: wrapping_key.into(), ciphertext: String::new() }
 }
 
 /// Creates the volume `name`, or clones it from `source`. The request offers the key `id`, as metad's I/O layer does.
-fn create(fleet: &mut Fleet, source: Option<&str>, name: &str, pairs: &str, id: u64) -> Result<(), u16> {
+fn create(
+    fleet: &mut Fleet,
+    source: Option<&str>,
+    name: &str,
+    pairs: &str,
+    id: u64,
+) -> Result<(), ErrorCode> {
     let (name, config) = (name.to_owned(), Config { key: Some(wrapped(id, "old")), ..config(pairs) });
     let (class, prefer) = (Class::default(), None);
     fleet.code(match source.map(String::from) {
@@ -40,9 +43,12 @@ fn stored(fleet: &Fleet) -> Vec<u64> {
 #[test]
 fn a_key_lasts_as_long_as_anything_needs_it() {
     let mut fleet = fleet(3);
-    assert_eq!(fleet.create_with("v", 8, "encryption=on"), Err(KEY_NEEDED));
+    assert_eq!(fleet.create_with("v", 8, "encryption=on"), Err(ErrorCode::KEY_UNAVAILABLE));
     create(&mut fleet, None, "v", "encryption=on", 1).unwrap();
-    assert_eq!(create(&mut fleet, Some("v"), "clone", "encryption=off", 2), Err(MUST_BE_ENCRYPTED));
+    assert_eq!(
+        create(&mut fleet, Some("v"), "clone", "encryption=off", 2),
+        Err(ErrorCode::ENCRYPTION_REQUIRED)
+    );
     create(&mut fleet, Some("v"), "clone", "", 2).unwrap();
     fleet.admin_delayed(snapshot_request("v", "s", 9)).unwrap();
     let name = SnapshotName { volume: "v".into(), snapshot: "s".into() };
@@ -56,7 +62,7 @@ fn a_key_lasts_as_long_as_anything_needs_it() {
     };
     assert_eq!(Vec::from_iter(keys.values().map(|id| id.0)), [1, 2]);
     assert_eq!(fleet.state.key_views()[0].needed_by, ["clone", "v"]);
-    assert_eq!(fleet.code(AdminRequest::Keys(KeyOp::Erase(DataKeyId(1)))), Err(KEY_IN_USE));
+    assert_eq!(fleet.code(AdminRequest::Keys(KeyOp::Erase(DataKeyId(1)))), Err(ErrorCode::KEY_IN_USE));
 
     fleet.code(delete_request("clone", false, false)).unwrap();
     assert_eq!(stored(&fleet), [1, 2], "a volume in the trash can be restored");
@@ -80,26 +86,29 @@ fn no_unencrypted_volume_enters_a_project_that_requires_encryption() {
     fleet.define(Owner::Project, "lab", "").unwrap();
     create(&mut fleet, None, "lab/old", "", 1).unwrap();
     assert_eq!((fleet.property("lab/old", "encryption"), stored(&fleet)), ("off (default)".into(), vec![]));
-    assert_eq!(fleet.define(Owner::Project, "lab", "encryption=required"), Err(MUST_BE_ENCRYPTED));
+    assert_eq!(
+        fleet.define(Owner::Project, "lab", "encryption=required"),
+        Err(ErrorCode::ENCRYPTION_REQUIRED)
+    );
     fleet.code(delete_request("lab/old", false, false)).unwrap();
     fleet.define(Owner::Project, "lab", "encryption=required").unwrap();
 
     let restore =
         |to: Option<&str>| AdminRequest::VolumeRestore { name: "lab/old".into(), to: to.map(Into::into) };
-    assert_eq!(fleet.code(restore(None)), Err(MUST_BE_ENCRYPTED));
+    assert_eq!(fleet.code(restore(None)), Err(ErrorCode::ENCRYPTION_REQUIRED));
     fleet.code(restore(Some("old"))).unwrap();
     let rename = AdminRequest::VolumeRename { name: "old".into(), to: "lab/old".into() };
-    assert_eq!(fleet.code(rename), Err(MUST_BE_ENCRYPTED));
-    assert_eq!(create(&mut fleet, None, "lab/v", "encryption=off", 2), Err(MUST_BE_ENCRYPTED));
+    assert_eq!(fleet.code(rename), Err(ErrorCode::ENCRYPTION_REQUIRED));
+    assert_eq!(create(&mut fleet, None, "lab/v", "encryption=off", 2), Err(ErrorCode::ENCRYPTION_REQUIRED));
     create(&mut fleet, None, "lab/v", "class=plain", 2).unwrap();
     assert_eq!(fleet.property("lab/v", "encryption"), "on (project lab)");
-    assert_eq!(fleet.configure("lab/v", "encryption=off"), Err(2702));
-    assert_eq!(create(&mut fleet, Some("old"), "lab/converted", "", 3), Err(MUST_BE_ENCRYPTED));
+    assert_eq!(fleet.configure("lab/v", "encryption=off"), Err(ErrorCode::FIXED_PROPERTY));
+    assert_eq!(create(&mut fleet, Some("old"), "lab/converted", "", 3), Err(ErrorCode::ENCRYPTION_REQUIRED));
     create(&mut fleet, Some("old"), "converted", "encryption=on", 3).unwrap();
     assert!(fleet.show("converted").inherits_plaintext && !fleet.show("lab/v").inherits_plaintext);
     let rename = AdminRequest::VolumeRename { name: "converted".into(), to: "lab/converted".into() };
-    assert_eq!(fleet.code(rename), Err(MUST_BE_ENCRYPTED));
+    assert_eq!(fleet.code(rename), Err(ErrorCode::ENCRYPTION_REQUIRED));
     fleet.define(Owner::Class, "secret", "encryption=required").unwrap();
-    assert_eq!(fleet.configure("old", "class=secret"), Err(MUST_BE_ENCRYPTED));
+    assert_eq!(fleet.configure("old", "class=secret"), Err(ErrorCode::ENCRYPTION_REQUIRED));
     fleet.configure("lab/v", "class=secret").unwrap();
 }

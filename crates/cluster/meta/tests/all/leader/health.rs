@@ -5,7 +5,7 @@ use meta::view::Health;
 use meta::{AdminRequest, ServiceEvent};
 use proto::control::MetaRequest;
 use proto::control::health::{FileSystemSpace, Stall, StallCause};
-use proto::{NodeId, ProcessNumber, Span};
+use proto::{ErrorCode, NodeId, ProcessNumber, Span};
 
 const NONE: [&str; 0] = [];
 
@@ -132,7 +132,10 @@ fn warn_percent_cannot_exceed_full_percent() {
     let mut set = |key: &str, value: &str| {
         fleet.admin(AdminRequest::SettingSet { key: key.into(), value: value.into() }).err().map(|e| e.code())
     };
-    assert_eq!((set("warn_percent", "96"), set("full_percent", "79")), (Some(1076), Some(1076)));
+    assert_eq!(
+        (set("warn_percent", "96"), set("full_percent", "79")),
+        (Some(ErrorCode::WARN_ABOVE_FULL), Some(ErrorCode::WARN_ABOVE_FULL))
+    );
     assert_eq!((set("warn_percent", "60"), set("full_percent", "60")), (None, None));
-    assert_eq!(set("auto_balance", "maybe"), Some(1005));
+    assert_eq!(set("auto_balance", "maybe"), Some(ErrorCode::INVALID_SETTING));
 }

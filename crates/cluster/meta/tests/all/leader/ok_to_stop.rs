@@ -5,7 +5,7 @@ use crate::common::fleet::{Fleet, Purpose, drive};
 use meta::view::{ImpactKind, StopImpact, StopImpactView};
 use meta::{AdminRequest, AdminResponse, Class, ClassChange};
 use proto::control::MetaRequest;
-use proto::{BranchId, NodeId, Span};
+use proto::{BranchId, ErrorCode, NodeId, Span};
 
 fn ok_to_stop(fleet: &mut Fleet, n: u32) -> StopImpactView {
     match fleet.admin(AdminRequest::NodeOkToStop { node: format!("n{n}") }) {
@@ -153,9 +153,13 @@ fn accepting_a_loss_needs_a_blocked_recovery_and_applies_once() {
         fleet.admin(AdminRequest::VolumeAcceptLoss { name: "v".into(), reason: "burnt".into() })
     };
     let accepted = |fleet: &Fleet| fleet.state.branches()[&branch].loss_accepted;
-    assert_eq!(accept(&mut fleet).unwrap_err().code(), 1218, "the volume is healthy");
+    assert_eq!(accept(&mut fleet).unwrap_err().code(), ErrorCode::NO_LOSS_TO_ACCEPT, "the volume is healthy");
     set_in_doubt(&mut fleet, &[1, 2, 3], branch);
-    assert_eq!(accept(&mut fleet).unwrap_err().code(), 1218, "all replicas are reachable");
+    assert_eq!(
+        accept(&mut fleet).unwrap_err().code(),
+        ErrorCode::NO_LOSS_TO_ACCEPT,
+        "all replicas are reachable"
+    );
     fleet.kill(3);
     fleet.run(Span::secs(3));
     assert_eq!((accept(&mut fleet), accepted(&fleet)), (Ok(AdminResponse::Done), true));

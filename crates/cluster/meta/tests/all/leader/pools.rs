@@ -5,7 +5,7 @@ use meta::admin::SnapshotName;
 use meta::pools::{FailureDomain, Media, Placement, PoolOp, PoolRequest, Registration};
 use meta::{AdminRefusal, AdminRequest, AdminResponse, Class, ClassChange, JobState, MetaState};
 use proto::compat::Build;
-use proto::{BranchId, Configuration, DriveId, JobId, NodeId, ProcessNumber, Span};
+use proto::{BranchId, Configuration, DriveId, ErrorCode, JobId, NodeId, ProcessNumber, Span};
 use std::collections::BTreeSet;
 
 type Outcome = Result<AdminResponse, AdminRefusal>;
@@ -68,7 +68,7 @@ fn job(outcome: Outcome) -> JobId {
     job
 }
 
-fn code(outcome: Outcome) -> u16 {
+fn code(outcome: Outcome) -> ErrorCode {
     outcome.expect_err("the request is refused").code()
 }
 
@@ -136,7 +136,7 @@ fn a_move_covers_all_branches_keeps_the_redundancy_and_survives_an_election() {
     fleet.fill = 1;
     let id = job(move_to(&mut fleet, "v", Placement::in_pool("fast")));
     assert_eq!(job(move_to(&mut fleet, "v", Placement::in_pool("fast"))), id, "a retry returns the same job");
-    assert_eq!(code(move_to(&mut fleet, "v", Placement::default())), 1506);
+    assert_eq!(code(move_to(&mut fleet, "v", Placement::default())), ErrorCode::JOB_RUNNING);
     assert_eq!(fleet.show("v").placement.misplaced, 120);
     fleet.run(Span::secs(6));
     let Ok(AdminResponse::Jobs(jobs)) = fleet.admin(AdminRequest::JobShow { job: id }) else { panic!() };
@@ -172,7 +172,10 @@ fn growth_clones_rebuilds_drains_and_balancing_stay_in_the_pool() {
     // The default pool has drives to spare, but they are of no use to the volume.
     fleet.run(Span::secs(5));
     let change = ClassChange { copies: Some(5), min_in_sync: None };
-    assert_eq!(code(fleet.admin(AdminRequest::VolumeSet { name: "v".into(), change })), 2734);
+    assert_eq!(
+        code(fleet.admin(AdminRequest::VolumeSet { name: "v".into(), change })),
+        ErrorCode::TOO_FEW_DOMAINS
+    );
     fleet.admin(AdminRequest::DriveRetire { drive: second(3), retire: true }).expect("the drain starts");
     fleet.run(Span::secs(20));
     let (_, reason) = fleet.job_states().pop().expect("the drain is listed");
@@ -221,13 +224,13 @@ fn moves_that_would_not_fit_are_refused() {
     finish(&mut fleet, id, 3);
     fleet.replica_bytes = [(large, 400 << 30), (also_large, 400 << 30), (ballast, 700 << 30)].into();
     fleet.run(Span::secs(3));
-    assert_eq!(code(move_to(&mut fleet, "ballast", Placement::default())), 2736);
-    assert_eq!(code(move_to(&mut fleet, "v", Placement::in_pool("absent"))), 1007);
-    assert_eq!(code(move_to(&mut fleet, "v", by_zone())), 2734, "no node has a zone");
+    assert_eq!(code(move_to(&mut fleet, "ballast", Placement::default())), ErrorCode::POOL_FULL);
+    assert_eq!(code(move_to(&mut fleet, "v", Placement::in_pool("absent"))), ErrorCode::NOT_FOUND);
+    assert_eq!(code(move_to(&mut fleet, "v", by_zone())), ErrorCode::TOO_FEW_DOMAINS, "no node has a zone");
     job(move_to(&mut fleet, "v", Placement::in_pool("fast")));
     assert_eq!(
         code(move_to(&mut fleet, "w", Placement::in_pool("fast"))),
-        2736,
+        ErrorCode::POOL_FULL,
         "the space is promised to v"
     );
 }
@@ -240,14 +243,14 @@ fn a_drive_changes_pools_only_if_its_replicas_can_move_off() {
     let [first, next] = [drive(holders[0]), drive(holders[1])];
     fleet.used = (1..=4).map(|n| (NodeId(n), 1000 << 30)).collect();
     fleet.run(Span::secs(2));
-    assert_eq!(code(assign(&mut fleet, "bulk", [first], false)), 2736);
+    assert_eq!(code(assign(&mut fleet, "bulk", [first], false)), ErrorCode::POOL_FULL);
     assert!(!fleet.state.pool_exists("bulk"));
     fleet.used.clear();
     fleet.run(Span::secs(2));
     let id = job(assign(&mut fleet, "bulk", [first], false));
     finish(&mut fleet, id, 3);
     assert_eq!(pools_of(&fleet, branch), "default");
-    assert_eq!(code(assign(&mut fleet, "bulk", [next], false)), 2735);
+    assert_eq!(code(assign(&mut fleet, "bulk", [next], false)), ErrorCode::DRIVES_NEEDED);
 
     // The volume follows its drives once all of them have changed pools.
     let placements = fleet.placements();
@@ -259,10 +262,10 @@ fn a_drive_changes_pools_only_if_its_replicas_can_move_off() {
         (fleet.show("v").placement.placement, fleet.placements()),
         (Placement::in_pool("bulk"), placements)
     );
-    assert_eq!(code(fleet.admin(create_request("w", 1 << 20, None, 3))), 2733);
+    assert_eq!(code(fleet.admin(create_request("w", 1 << 20, None, 3))), ErrorCode::POOL_REQUIRED);
 
     let delete = PoolOp::Delete { pool: "bulk".into() };
-    assert_eq!(code(change(&mut fleet, delete.clone())), 2731);
+    assert_eq!(code(change(&mut fleet, delete.clone())), ErrorCode::POOL_IN_USE);
     assert_eq!(assign(&mut fleet, "default", (1..=4).map(drive), true), Ok(AdminResponse::Done));
     assert_eq!(change(&mut fleet, delete), Ok(AdminResponse::Done));
     assert!(!fleet.state.has_pools() && !is_misplaced(&mut fleet));
@@ -372,7 +375,7 @@ fn a_drive_registers_with_its_pool_and_media_type_from_level_two_on() {
     let mut old = Fleet::new(1);
     register(&mut old, 7, None);
     assert_eq!((old.state.drives().len(), old.state.media_of(drive(7))), (2, None));
-    assert_eq!(code(assign(&mut old, "bulk", [], false)), 1169);
+    assert_eq!(code(assign(&mut old, "bulk", [], false)), ErrorCode::FEATURE_LEVEL_TOO_LOW);
 
     let mut fleet = fleet(1);
     register(&mut fleet, 7, Some("bulk"));

@@ -4,17 +4,15 @@ use super::pools::fleet;
 use crate::common::fleet::*;
 use meta::records::{Commit, HELD_LABEL, Hold};
 use meta::{AdminRequest, MetaState};
+use proto::ErrorCode;
 use proto::control::{MetaRefusal, VolumeRef};
 
-const CONFLICT: u16 = 2810;
-const HELD: u16 = 2812;
-
-fn write(fleet: &mut Fleet, key: &str, expected: u64, value: Option<&str>) -> Result<(), u16> {
+fn write(fleet: &mut Fleet, key: &str, expected: u64, value: Option<&str>) -> Result<(), ErrorCode> {
     let (expected, writes) = ([(key.into(), expected)].into(), [(key.into(), value.map(Into::into))].into());
     fleet.code(AdminRequest::Records(Commit { expected, writes, ..Commit::default() }))
 }
 
-fn hold(fleet: &mut Fleet, name: &str, ticket: Option<u64>) -> Result<(), u16> {
+fn hold(fleet: &mut Fleet, name: &str, ticket: Option<u64>) -> Result<(), ErrorCode> {
     let hold = ticket.map(|ticket| Hold { kind: "cold".into(), reason: "cold".into(), ticket });
     let holds = [(fleet.show(name).volume, hold)].into();
     fleet.code(AdminRequest::Records(Commit { holds, ..Commit::default() }))
@@ -25,10 +23,10 @@ fn a_record_is_written_only_at_the_expected_version() {
     let mut fleet = fleet(3);
     ["a/1", "a/2", "b"].into_iter().for_each(|key| write(&mut fleet, key, 0, Some("first")).unwrap());
     let version = fleet.state.record("a/1").unwrap().version;
-    assert_eq!(write(&mut fleet, "a/1", 0, Some("second")), Err(CONFLICT));
+    assert_eq!(write(&mut fleet, "a/1", 0, Some("second")), Err(ErrorCode::RECORD_CHANGED));
     write(&mut fleet, "a/1", version, Some("second")).unwrap();
-    assert_eq!(write(&mut fleet, "a/1", version, None), Err(CONFLICT));
-    assert_eq!(write(&mut fleet, "a b", 0, Some("")), Err(2811));
+    assert_eq!(write(&mut fleet, "a/1", version, None), Err(ErrorCode::RECORD_CHANGED));
+    assert_eq!(write(&mut fleet, "a b", 0, Some("")), Err(ErrorCode::INVALID_RECORD));
     assert_eq!(Vec::from_iter(fleet.state.records("a/").map(|record| &*record.value)), ["second", "first"]);
     let version = fleet.state.record("b").unwrap().version;
     write(&mut fleet, "b", version, None).unwrap();
@@ -41,7 +39,7 @@ fn a_held_volume_is_open_only_to_its_holder_even_after_the_trash() {
     let mut fleet = fleet(3);
     let (branch, used) = (fleet.ready("v", 8), fleet.ready("used", 8));
     fleet.guest(1, used);
-    assert_eq!(hold(&mut fleet, "used", Some(1)), Err(1203));
+    assert_eq!(hold(&mut fleet, "used", Some(1)), Err(ErrorCode::VOLUME_ATTACHED));
     let volume = fleet.show("used").volume;
     assert_eq!(fleet.state.activity(volume).unwrap().attaches_ms.len(), 1);
 
@@ -51,10 +49,13 @@ fn a_held_volume_is_open_only_to_its_holder_even_after_the_trash() {
     assert_eq!(fleet.try_guest(1, branch), Some(MetaRefusal::Held { reason: "cold".into() }));
     let resolve = |name: &str| fleet.state.resolve(&VolumeRef::Name(name.into()));
     assert_eq!((resolve("v:ab"), resolve("v:ac")), (Some(branch), None));
-    assert_eq!(fleet.code(clone_request(None, "clone", 1)), Err(HELD));
-    assert_eq!(fleet.code(AdminRequest::VolumeRename { name: "v".into(), to: "w".into() }), Err(HELD));
+    assert_eq!(fleet.code(clone_request(None, "clone", 1)), Err(ErrorCode::VOLUME_HELD));
+    assert_eq!(
+        fleet.code(AdminRequest::VolumeRename { name: "v".into(), to: "w".into() }),
+        Err(ErrorCode::VOLUME_HELD)
+    );
     let mut snapshot = snapshot_request("v", "s", 2);
-    assert_eq!(fleet.code(snapshot.clone()), Err(HELD));
+    assert_eq!(fleet.code(snapshot.clone()), Err(ErrorCode::VOLUME_HELD));
     if let AdminRequest::SnapshotCreate { labels, .. } = &mut snapshot {
         labels.insert(HELD_LABEL.into(), String::new());
     }

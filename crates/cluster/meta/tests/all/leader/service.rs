@@ -4,7 +4,7 @@ use crate::common::fleet::{Fleet, HEARTBEAT_INTERVAL, Purpose, create_request, d
 use meta::view::{Health, WaitFor};
 use meta::{AdminRefusal, AdminRequest, AdminResponse, Service, ServiceEffect, ServiceEvent, Setting, Token};
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, WatchUpdate};
-use proto::{DriveId, Epoch, NodeId, Span, Time};
+use proto::{DriveId, Epoch, ErrorCode, NodeId, Span, Time};
 
 #[test]
 fn a_volume_is_created_promptly_and_leaves_nothing_running() {
@@ -35,7 +35,7 @@ fn creation_is_refused_with_too_few_nodes() {
     assert_eq!(fleet.admin(create(3)), Err(few));
     assert!(fleet.admin(create(2)).is_ok());
     let twice = fleet.admin(create(2));
-    assert_eq!(twice.unwrap_err().code(), 1008);
+    assert_eq!(twice.unwrap_err().code(), ErrorCode::NAME_IN_USE);
 }
 
 #[test]
@@ -425,7 +425,7 @@ fn a_mass_failure_starts_no_rebuild() {
 fn a_volume_grows_while_detached() {
     let (mut fleet, branch) = Fleet::with_volume(5, 100);
     let grow = |mib: u64| AdminRequest::VolumeResize { name: "v".into(), size: mib << 20, shrink: None };
-    assert_eq!(fleet.admin(grow(50)).unwrap_err().code(), 1205);
+    assert_eq!(fleet.admin(grow(50)).unwrap_err().code(), ErrorCode::WOULD_SHRINK);
     assert_eq!(fleet.admin(grow(300)), Ok(AdminResponse::Done));
     fleet.until("ready", 10, |fleet| fleet.has_reached("v", WaitFor::Ready));
     assert_eq!(fleet.state.chunks(branch).unwrap().count(), 19);
@@ -486,7 +486,7 @@ fn cluster_status_reports_failures() {
     assert_eq!(fleet.admin(wait("v", WaitFor::Healthy)), Ok(AdminResponse::ConditionMet(false)));
     assert_eq!(fleet.admin(wait("v", WaitFor::Detached)), Ok(AdminResponse::ConditionMet(true)));
     assert_eq!(fleet.admin(wait("w", WaitFor::Deleted)), Ok(AdminResponse::ConditionMet(true)));
-    assert_eq!(fleet.admin(wait("w", WaitFor::Ready)).unwrap_err().exit_code(), 3);
+    assert_eq!(fleet.admin(wait("w", WaitFor::Ready)).unwrap_err().code().exit(), 3);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use meta::rows::LoadError;
 use meta::{AdminRefusal, AdminRequest, AdminResponse, MetaState, Op};
 use proto::compat::{Build, FeatureLevel};
 use proto::control::WatchUpdate;
-use proto::{NodeId, Span};
+use proto::{ErrorCode, NodeId, Span};
 
 /// Returns the program of the release that introduced level `n`, which also supports the level before.
 fn release(n: u32) -> Build {
@@ -87,7 +87,7 @@ fn a_daemon_that_is_too_old_or_too_new_is_refused() {
     let refusal = register(&mut fleet, 1, release(3)).expect_err("it skips a release");
     assert_eq!(
         (refusal.code(), refusal.message()),
-        (1109, "blockd 0.3.0 is too new for this cluster".into())
+        (ErrorCode::INCOMPATIBLE_RELEASE, "blockd 0.3.0 is too new for this cluster".into())
     );
     assert_eq!(survey(&mut fleet, [2; 3]), 2);
     let refusal = register(&mut fleet, 1, release(1)).expect_err("the level has risen");

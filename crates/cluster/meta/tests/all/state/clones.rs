@@ -15,7 +15,7 @@ use meta::{
 };
 use proptest::prelude::*;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, VolumeRef};
-use proto::{BranchId, DriveId, Epoch, Generation, Level, NodeId, ProcessNumber, Span, VolumeId};
+use proto::{BranchId, DriveId, Epoch, ErrorCode, Generation, Level, NodeId, ProcessNumber, Span, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 const SIZE: u64 = 40 * MIB;
@@ -571,7 +571,7 @@ fn a_safety_snapshot_counts_toward_the_quota() {
     let quota = Some(meta::model::Quota { max: 1, manual_only: false });
     world.admin(Op::QuotaSet { volume, quota }).expect("the existing snapshot fits");
     let refused = world.admin(fork_point(volume, branch, 2, 9, Some("before-rollback".into()))).unwrap_err();
-    assert_eq!(refused.code(), 1602);
+    assert_eq!(refused.code(), ErrorCode::SNAPSHOT_QUOTA);
     world.admin(fork_point(volume, branch, 2, 10, None)).expect("a hidden fork point is exempt");
 }
 
@@ -613,7 +613,7 @@ fn accepting_a_loss_covers_all_branches_of_the_volume() {
     fleet.run(Span::secs(3));
     assert_eq!(
         accept(&mut fleet, "c").unwrap_err().code(),
-        1218,
+        ErrorCode::NO_LOSS_TO_ACCEPT,
         "the branch belongs to v, although c reads from it"
     );
     assert!(!accepted(&fleet));

@@ -9,7 +9,9 @@ use meta::refusal::ObjectKind;
 use meta::{AdminRefusal, AdminResponse, Command, DecodeError, Op, Phase, Response, Setting};
 use proto::MemberState::{InSync, Stale};
 use proto::control::{MetaRefusal, MetaResponse, SessionKind};
-use proto::{BranchId, ChunkIndex, ClusterId, ConfigNumber, DriveId, Epoch, NodeId, ProcessNumber, VolumeId};
+use proto::{
+    BranchId, ChunkIndex, ClusterId, ConfigNumber, DriveId, Epoch, ErrorCode, NodeId, ProcessNumber, VolumeId,
+};
 
 #[test]
 fn an_unknown_command_is_an_error_and_never_skipped() {
@@ -193,7 +195,11 @@ fn a_deleted_volume_leaves_its_replicas_to_be_erased() {
     assert_eq!(world.node(c), MetaResponse::Refused(MetaRefusal::NoSuchVolume));
     let (again, _) = world.volume("v", MIB, &[1, 2, 3]);
     assert_ne!(again, volume, "ids are never reused");
-    assert_eq!(world.refusal_code(delete(None)), 1007, "a delayed duplicate does not delete the new volume");
+    assert_eq!(
+        world.refusal_code(delete(None)),
+        ErrorCode::NOT_FOUND,
+        "a delayed duplicate does not delete the new volume"
+    );
 }
 
 #[test]
@@ -332,14 +338,14 @@ fn every_refusal_has_a_unique_code_a_message_a_cause_and_a_remedy() {
     for r in &all {
         assert!(codes.insert(r.code()), "{r:?} must have a unique code");
         assert!(
-            !r.message().is_empty() && !r.cause().is_empty() && !r.remedy().is_empty() && r.exit_code() > 0
+            !r.message().is_empty() && !r.cause().is_empty() && !r.remedy().is_empty() && r.code().exit() > 0
         );
     }
     let in_use =
         AdminRefusal::InUse { name: name(), node: NodeId(3), node_name: "n3".into(), epoch: Epoch(41) };
     assert_eq!(
-        (in_use.code(), in_use.message(), in_use.exit_code()),
-        (all[18].code(), all[18].message(), all[18].exit_code())
+        (in_use.code(), in_use.message(), in_use.code().exit()),
+        (all[18].code(), all[18].message(), all[18].code().exit())
     );
     assert!(!in_use.remedy().contains("--force"), "resize has no --force option");
     assert!(all[18].remedy().contains("blockctl volume delete x --force=REASON"));

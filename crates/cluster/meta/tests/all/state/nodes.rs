@@ -10,7 +10,7 @@ use meta::refusal::ObjectKind;
 use meta::{AdminRefusal, AdminResponse, Op};
 use proto::MemberState::{InSync, Stale};
 use proto::control::{ChangeCause, MetaRefusal, MetaResponse};
-use proto::{ClusterId, DriveId, JobId, MountId, NodeId, ProcessNumber};
+use proto::{ClusterId, DriveId, ErrorCode, JobId, MountId, NodeId, ProcessNumber};
 
 #[test]
 fn a_node_is_known_by_its_identity() {
@@ -24,7 +24,11 @@ fn a_node_is_known_by_its_identity() {
     let b = AdminResponse::NodeAdded { node: NodeId(2), cluster: ClusterId(77) };
     assert_eq!(world.admin(join("b", 2)), Ok(b.clone()));
     assert_eq!(world.admin(join("b", 2)), Ok(b), "the same node may join again");
-    assert_eq!(world.refusal_code(join("b", 3)), 1107, "the name belongs to another identity");
+    assert_eq!(
+        world.refusal_code(join("b", 3)),
+        ErrorCode::NODE_ID_IN_USE,
+        "the name belongs to another identity"
+    );
     assert_eq!(world.admin(join("node-1", 1)).map(|_| ()), Ok(()));
     assert_eq!(world.state.nodes()[&NodeId(1)].address, "10.9.9.9:1", "rejoining updates the address");
     assert!(world.state.node_down(NodeId(2)), "a node is down until its first heartbeat");
@@ -68,10 +72,22 @@ fn a_node_belongs_to_the_state_directory_that_registered_first() {
     assert_eq!(world.state.nodes()[&node].address, "a:2", "a refusal changes nothing");
     world.down(2);
     assert_eq!(world.admin(register(6, "c:1", 9)), Err(other(false)), "refused even while the owner is down");
-    assert_eq!(world.refusal_code(register(6, "a:2", 1)), 1107, "the process number restarted at 1");
-    assert_eq!(world.refusal_code(register(7, "a:2", 2)), 1107, "restarts do not earn a node's identity");
+    assert_eq!(
+        world.refusal_code(register(6, "a:2", 1)),
+        ErrorCode::NODE_ID_IN_USE,
+        "the process number restarted at 1"
+    );
+    assert_eq!(
+        world.refusal_code(register(7, "a:2", 2)),
+        ErrorCode::NODE_ID_IN_USE,
+        "restarts do not earn a node's identity"
+    );
     world.up(2, 2);
-    assert_eq!(world.refusal_code(register(5, "a:1", 1)), 1107, "a superseded process is refused");
+    assert_eq!(
+        world.refusal_code(register(5, "a:1", 1)),
+        ErrorCode::NODE_ID_IN_USE,
+        "a superseded process is refused"
+    );
     assert_eq!(world.state.nodes()[&node].identity, 5);
 }
 
@@ -87,15 +103,23 @@ fn a_readmitted_node_passes_to_one_new_state_directory_and_shuts_out_the_old_one
         identity: 1,
         process: ProcessNumber(500),
     };
-    assert_eq!(world.refusal_code(Op::NodeReadmit { node }), 1168, "a live host keeps its node");
+    assert_eq!(
+        world.refusal_code(Op::NodeReadmit { node }),
+        ErrorCode::READMIT_WHILE_UP,
+        "a live host keeps its node"
+    );
     world.down(1);
-    assert_eq!(world.refusal_code(join(8)), 1107, "being down does not release the node");
+    assert_eq!(
+        world.refusal_code(join(8)),
+        ErrorCode::NODE_ID_IN_USE,
+        "being down does not release the node"
+    );
     assert_eq!(world.admin(Op::NodeReadmit { node }), Ok(AdminResponse::Done));
-    assert_eq!(world.refusal_code(old_host()), 1107);
+    assert_eq!(world.refusal_code(old_host()), ErrorCode::NODE_ID_IN_USE);
     for _retry in 0..2 {
         assert_eq!(world.admin(join(8)), Ok(AdminResponse::NodeAdded { node, cluster: ClusterId(77) }));
     }
-    assert_eq!([world.refusal_code(join(9)), world.refusal_code(old_host())], [1107; 2]);
+    assert_eq!([world.refusal_code(join(9)), world.refusal_code(old_host())], [ErrorCode::NODE_ID_IN_USE; 2]);
     assert_eq!(world.state.nodes()[&node].address, "new:1");
     assert_eq!(world.state.drives()[&drive_of(1)].node, node, "the node keeps its drives");
 }

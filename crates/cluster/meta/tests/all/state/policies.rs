@@ -10,7 +10,7 @@ use meta::model::{PolicyId, Quota};
 use meta::refusal::ObjectKind;
 use meta::{AdminRefusal, AdminRequest, AdminResponse, Op, Response};
 use proptest::prelude::*;
-use proto::{BranchId, Generation, Span, VolumeId};
+use proto::{BranchId, ErrorCode, Generation, Span, VolumeId};
 use schedule::{Retention, Schedule};
 use std::collections::BTreeSet;
 
@@ -155,7 +155,7 @@ fn snapshots_from_an_earlier_attachment_of_a_policy_are_kept() {
     let after = run_for_three_days(&mut world);
     assert_eq!((after.len(), &after[..2]), (4, &before[..]), "retention ignores the earlier snapshots");
     world.admin(quota(volume, 4, false)).expect("two count as manual and two as the policy's");
-    assert_eq!(world.snapshot(volume, "a").map_err(|e| e.code()), Err(1602));
+    assert_eq!(world.snapshot(volume, "a").map_err(|e| e.code()), Err(ErrorCode::SNAPSHOT_QUOTA));
     // A volume in the trash does not keep a policy in use.
     world.admin(trash_op(volume)).expect("the volume is in the trash");
     world.admin(Op::PolicyDelete { policy: POLICY }).expect("no volume uses it");
@@ -183,7 +183,7 @@ fn protected_policy_snapshots_count_toward_the_quota() {
     }
     world.admin(quota(volume, 2, false)).expect_err("three protected snapshots exist");
     world.admin(quota(volume, 3, false)).expect("the three snapshots fit");
-    assert_eq!(world.snapshot(volume, "a").map_err(|e| e.code()), Err(1602));
+    assert_eq!(world.snapshot(volume, "a").map_err(|e| e.code()), Err(ErrorCode::SNAPSHOT_QUOTA));
 }
 
 #[test]
@@ -265,7 +265,7 @@ fn policy_slots(fleet: &Fleet, name: &str) -> Vec<u64> {
 fn the_leader_runs_due_slots_and_only_the_last_missed_one() {
     let (mut fleet, _) = Fleet::with_volume(3, 20);
     let bad = fleet.admin(create_request(&["sometimes"], 0, keep_last(3))).unwrap_err();
-    assert_eq!(bad.code(), 1605);
+    assert_eq!(bad.code(), ErrorCode::INVALID_POLICY);
     fleet.admin(create_request(&["*/5 * * * *"], 0, keep_last(3))).expect("creation succeeds");
     fleet.admin(attach_request("v")).expect("attached");
     fleet.run(Span::secs(16 * 60));

@@ -4,13 +4,9 @@ use crate::common::*;
 use meta::provisioning::Action;
 use meta::{AdminResponse, Op};
 use proto::control::{MetaRefusal, MetaResponse, SessionKind, VolumeRef};
-use proto::{BranchId, Epoch, VolumeId};
+use proto::{BranchId, Epoch, ErrorCode, VolumeId};
 
-const PUBLISHED: u16 = 2500;
-const NOT_PUBLISHED: u16 = 2501;
-const FENCED: u16 = 2502;
-
-fn provision(world: &mut World, volume: VolumeId, action: Action) -> Result<(), u16> {
+fn provision(world: &mut World, volume: VolumeId, action: Action) -> Result<(), ErrorCode> {
     let response = world.admin(Op::Provision { volume, action }).map_err(|refusal| refusal.code())?;
     assert_eq!(response, AdminResponse::Done);
     Ok(())
@@ -62,17 +58,17 @@ fn one_host_writes_or_several_read() {
     for (action, expected) in [
         (publish("a", false), Ok(())),
         (publish("a", false), Ok(())),
-        (publish("a", true), Err(PUBLISHED)),
-        (publish("b", false), Err(PUBLISHED)),
-        (claim("b", 7, 1, false), Err(NOT_PUBLISHED)),
+        (publish("a", true), Err(ErrorCode::PUBLISHED)),
+        (publish("b", false), Err(ErrorCode::PUBLISHED)),
+        (claim("b", 7, 1, false), Err(ErrorCode::NOT_PUBLISHED)),
         (unpublish("b"), Ok(())),
-        (Action::Retire, Err(PUBLISHED)),
+        (Action::Retire, Err(ErrorCode::PUBLISHED)),
         (unpublish("a"), Ok(())),
         (publish("a", true), Ok(())),
         (publish("b", true), Ok(())),
-        (claim("b", 7, 1, false), Err(NOT_PUBLISHED)),
+        (claim("b", 7, 1, false), Err(ErrorCode::NOT_PUBLISHED)),
         (unpublish("a"), Ok(())),
-        (publish("c", false), Err(PUBLISHED)),
+        (publish("c", false), Err(ErrorCode::PUBLISHED)),
         (Action::Unpublish { host: None }, Ok(())),
     ] {
         assert_eq!(provision(&mut world, volume, action.clone()), expected, "{action:?}");
@@ -88,7 +84,7 @@ fn published_volume_is_renamed_or_deleted_only_by_force() {
     for op in
         [Op::VolumeRename { volume, from: "v".into(), to: "w".into() }, trash_op(volume), delete_op(volume)]
     {
-        assert_eq!(world.refusal_code(op), PUBLISHED);
+        assert_eq!(world.refusal_code(op), ErrorCode::PUBLISHED);
     }
     let forced = Op::VolumeDelete { volume, force: Some("test".into()), with_snapshots: true };
     assert!(world.admin(forced).is_ok());
@@ -128,12 +124,12 @@ fn unpublished_host_stays_fenced_even_if_it_gets_the_volume_back() {
         world.resume(branch, 1, epoch.0),
         MetaResponse::Refused(MetaRefusal::Superseded { .. })
     ));
-    assert_eq!(provision(&mut world, volume, claim("a", 7, 2, true)), Err(NOT_PUBLISHED));
+    assert_eq!(provision(&mut world, volume, claim("a", 7, 2, true)), Err(ErrorCode::NOT_PUBLISHED));
     assert_eq!(provision(&mut world, volume, publish("a", false)), Ok(()));
     assert_eq!(open(&mut world, "v:1", 1), Err(MetaRefusal::NoSuchVolume));
-    assert_eq!(provision(&mut world, volume, claim("a", 7, 2, true)), Err(FENCED));
+    assert_eq!(provision(&mut world, volume, claim("a", 7, 2, true)), Err(ErrorCode::CLAIM_LOST));
     assert_eq!(provision(&mut world, volume, claim("a", 8, 3, false)), Ok(()));
-    assert_eq!(provision(&mut world, volume, claim("a", 7, 4, true)), Err(FENCED));
+    assert_eq!(provision(&mut world, volume, claim("a", 7, 4, true)), Err(ErrorCode::CLAIM_LOST));
 }
 
 #[test]
@@ -141,12 +137,12 @@ fn lost_writes_and_rollbacks_end_the_claim() {
     let (mut world, volume, branch) = claimed();
     let epoch = open(&mut world, "v:1", 1).expect("the ticket is current");
     assert_eq!(world.node(Op::UnflushedLost { branch, epoch }), MetaResponse::Ok);
-    assert_eq!(provision(&mut world, volume, claim("a", 7, 2, true)), Err(FENCED));
+    assert_eq!(provision(&mut world, volume, claim("a", 7, 2, true)), Err(ErrorCode::CLAIM_LOST));
 
     let (mut world, volume, branch) = claimed();
     world.snapshot(volume, "s").expect("sealed at once");
     world.admin(rollback_op(volume, branch, branch, 1)).expect("the volume is detached");
-    assert_eq!(provision(&mut world, volume, claim("a", 7, 2, true)), Err(FENCED));
+    assert_eq!(provision(&mut world, volume, claim("a", 7, 2, true)), Err(ErrorCode::CLAIM_LOST));
 }
 
 #[test]
@@ -190,6 +186,6 @@ fn snapshot_of_a_retired_volume_can_be_cloned_and_its_name_reused() {
     world.snapshot(volume, "s").expect("sealed at once");
     assert_eq!(provision(&mut world, volume, Action::Retire), Ok(()));
     assert_eq!(world.lookup("v.deleted-v1"), (volume, branch));
-    assert_eq!(provision(&mut world, volume, publish("a", false)), Err(1007));
+    assert_eq!(provision(&mut world, volume, publish("a", false)), Err(ErrorCode::NOT_FOUND));
     world.admin(clone_op(branch, 1, "v", MIB)).expect("the snapshot exists, and the name is free");
 }

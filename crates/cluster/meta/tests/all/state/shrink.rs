@@ -8,7 +8,7 @@ use crate::common::*;
 use meta::admin::ShrinkOptions;
 use meta::{AdminRefusal, AdminRequest, AdminResponse, JobState, Op};
 use proto::control::{JobAssignment, JobBlocker, JobWork, MetaRefusal, MetaResponse, SessionKind};
-use proto::{BranchId, Epoch, Generation, Geometry, JobId, NodeId, Span, VolumeId};
+use proto::{BranchId, Epoch, ErrorCode, Generation, Geometry, JobId, NodeId, Span, VolumeId};
 
 const SIZE: u64 = 40 * MIB;
 const SMALLER: u64 = 10 * MIB;
@@ -36,10 +36,13 @@ fn a_refused_shrink_names_the_obstacle() {
     assert_eq!(world.admin(op(SIZE + MIB, SMALLER)), changed);
     assert_eq!(world.admin(op(SIZE, SIZE)), changed);
     assert_eq!(world.admin(shrink(volume, BranchId(9), SMALLER, false)), changed);
-    assert_eq!(world.refusal_code(op(SIZE, 100)), 1201);
+    assert_eq!(world.refusal_code(op(SIZE, 100)), ErrorCode::INVALID_SIZE);
     let epoch = world.guest(b, 2).epoch;
     let refused = world.admin(shrink(volume, b, SMALLER, true)).expect_err("a guest is attached");
-    assert!(refused.code() == 1203 && refused.remedy().starts_with("stop the guest on node node-2"));
+    assert!(
+        refused.code() == ErrorCode::VOLUME_ATTACHED
+            && refused.remedy().starts_with("stop the guest on node node-2")
+    );
     world.node(Op::Detach { branch: b, epoch, clean: false });
     // A seal in progress blocks the shrink.
     world.snapshot(volume, "a").expect("the seal starts");
@@ -62,7 +65,7 @@ fn a_refused_shrink_names_the_obstacle() {
         world.admin(shrink(clone_id, fork, SMALLER, true)),
         Ok(AdminResponse::JobStarted { job: JobId(2) })
     );
-    assert_eq!(world.refusal_code(Op::Flatten { volume: clone_id, branch: fork }), 1506);
+    assert_eq!(world.refusal_code(Op::Flatten { volume: clone_id, branch: fork }), ErrorCode::JOB_RUNNING);
 }
 
 #[test]
@@ -119,7 +122,7 @@ fn setting_the_size_needs_the_current_epoch_and_job() {
     let small = Geometry { size: SMALLER, chunk_shift: 24 };
     assert_eq!((now, job, geometry, placement), (epoch, None, small, None));
     assert_eq!((size(&world, branch), world.state.jobs()[&JOB].state), (SMALLER, JobState::Done));
-    assert_eq!(world.refusal_code(Op::JobCancel { job: JOB }), 1503, "too late");
+    assert_eq!(world.refusal_code(Op::JobCancel { job: JOB }), ErrorCode::JOB_ENDED, "too late");
     let before = world.state.clone();
     world.node(shrunk(branch, epoch));
     assert_eq!((before.branches(), before.jobs()), (world.state.branches(), world.state.jobs()), "duplicate");
@@ -202,7 +205,7 @@ fn a_shrink_job_gets_a_session_and_survives_a_leader_change() {
     let (mut fleet, branch) = Fleet::with_volume(3, 40);
     let resize = |mib: u64, shrink| AdminRequest::VolumeResize { name: "v".into(), size: mib << 20, shrink };
     let without = fleet.admin(resize(10, None)).expect_err("shrinking must be requested explicitly");
-    assert_eq!((without.code(), without.remedy().contains("--force")), (1205, true));
+    assert_eq!((without.code(), without.remedy().contains("--force")), (ErrorCode::WOULD_SHRINK, true));
     fleet.written = Some(99);
     let kept = Some(ShrinkOptions { discard: false });
     assert_eq!(fleet.admin(resize(10, kept)), Ok(AdminResponse::JobStarted { job: JOB }));

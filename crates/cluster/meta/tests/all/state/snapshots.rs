@@ -11,7 +11,8 @@ use proto::MemberState::{InSync, Stale};
 use proto::compat::{Build, FeatureLevel};
 use proto::control::{ChangeCause, MetaRefusal, MetaResponse, SessionKind};
 use proto::{
-    BranchId, ChunkIndex, CommitIndex, DriveId, Epoch, Generations, LogIndex, NodeId, RetentionList, VolumeId,
+    BranchId, ChunkIndex, CommitIndex, DriveId, Epoch, ErrorCode, Generations, LogIndex, NodeId,
+    RetentionList, VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -167,18 +168,18 @@ fn invalid_snapshot_requests_are_refused() {
     assert_eq!(world.admin(create(vec![moved])), err_changed("w"));
     let mut unknown = item(&world, volume, "a");
     unknown.volume = VolumeId(99);
-    assert_eq!(world.refusal_code(create(vec![unknown])), 1007);
+    assert_eq!(world.refusal_code(create(vec![unknown])), ErrorCode::NOT_FOUND);
     for (op, code) in [
-        (create(vec![item(&world, volume, "a@b")]), 1006),
-        (create(vec![]), 1410),
-        (create(vec![item(&world, volume, "a"), item(&world, volume, "b")]), 1410),
+        (create(vec![item(&world, volume, "a@b")]), ErrorCode::INVALID_NAME),
+        (create(vec![]), ErrorCode::INVALID_GROUP),
+        (create(vec![item(&world, volume, "a"), item(&world, volume, "b")]), ErrorCode::INVALID_GROUP),
         (
             Op::SnapshotCreate {
                 items: vec![item(&world, volume, "a")],
                 labels: [("a b".to_owned(), String::new())].into(),
                 protect_until_ms: 0,
             },
-            1411,
+            ErrorCode::INVALID_LABEL,
         ),
     ] {
         assert_eq!(world.refusal_code(op), code);
@@ -262,7 +263,7 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
         to: to.into(),
     };
     assert_eq!(world.admin(rename("a", "b")), err_exists(ObjectKind::Snapshot, "v@b"));
-    assert_eq!(world.refusal_code(rename("a", "-")), 1006);
+    assert_eq!(world.refusal_code(rename("a", "-")), ErrorCode::INVALID_NAME);
     assert_eq!(world.admin(rename("a", "c")), Ok(AdminResponse::Done));
     let changed = AdminRefusal::SnapshotChanged { name: "v@c".into() };
     assert_eq!(world.admin(rename("a", "d")), Err(changed.clone()), "delayed command");
@@ -281,8 +282,12 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
         Err(AdminRefusal::Protected { name: "v@c".into(), until_ms: far })
     );
     let with = delete_op(volume);
-    assert_eq!(world.refusal_code(with.clone()), 1406, "protection also blocks deleting the volume");
-    assert_eq!(world.refusal_code(protect(far - 1, None)), 1406);
+    assert_eq!(
+        world.refusal_code(with.clone()),
+        ErrorCode::SNAPSHOT_PROTECTED,
+        "protection also blocks deleting the volume"
+    );
+    assert_eq!(world.refusal_code(protect(far - 1, None)), ErrorCode::SNAPSHOT_PROTECTED);
     assert_eq!(world.admin(protect(far + 1, None)), Ok(AdminResponse::Done));
     assert_eq!(world.admin(protect(0, Some("mistyped"))), Ok(AdminResponse::Done));
     let label = Op::SnapshotLabel {
@@ -300,13 +305,13 @@ fn snapshots_are_renamed_labelled_protected_and_deleted() {
     let plain = Op::VolumeDelete { volume, force: Some("x".into()), with_snapshots: false };
     assert_eq!(world.admin(plain), Err(has));
     assert_eq!(world.admin(delete(branch, 1, "c")), Ok(AdminResponse::Done));
-    assert_eq!(world.refusal_code(delete(branch, 1, "c")), 1007, "duplicate");
+    assert_eq!(world.refusal_code(delete(branch, 1, "c")), ErrorCode::NOT_FOUND, "duplicate");
     assert_eq!(world.retained(branch), [2]);
     assert_eq!(world.pending_lists().len(), 3);
     assert_eq!(world.snapshot(volume, "c"), started(&[(branch, 3)]), "a generation is used once");
     assert_eq!(
         world.refusal_code(delete(branch, 1, "c")),
-        1007,
+        ErrorCode::NOT_FOUND,
         "a delayed duplicate spares the new snapshot of that name"
     );
     assert_eq!(world.admin(with), Ok(AdminResponse::Done));

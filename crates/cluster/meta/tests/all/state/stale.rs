@@ -7,7 +7,7 @@ use meta::stale::StalePlan;
 use meta::{AdminRefusal, AdminRequest, AdminResponse, Op};
 use proto::MemberState::{InSync, Stale};
 use proto::control::{ChangeCause, MetaRefusal, MetaRequest, MetaResponse, SessionKind};
-use proto::{BranchId, ChunkIndex, MemberState, NodeId, ProcessNumber, Span, VolumeId};
+use proto::{BranchId, ChunkIndex, ErrorCode, MemberState, NodeId, ProcessNumber, Span, VolumeId};
 
 fn plan(world: &World, volume: VolumeId) -> StalePlan {
     world.state.stale_plan(volume).expect("there is a plan")
@@ -91,7 +91,7 @@ fn two_copy_volume_continues_on_its_stale_copy_and_the_dead_node_can_be_removed(
     let guest = world.guest(branch, 1).epoch;
     (0..2).for_each(|chunk| drop(world.set_member(branch, chunk, 2, Stale)));
     world.down(1);
-    assert_eq!(world.refusal_code(Op::NodeRemove { node: NodeId(1) }), 1101);
+    assert_eq!(world.refusal_code(Op::NodeRemove { node: NodeId(1) }), ErrorCode::HOLDS_REPLICAS);
     accept(&mut world, volume);
     assert_eq!(members(&world, branch, 1), [(2, InSync)]);
     assert!(is_superseded(&world.resume(branch, 1, guest.0)));
@@ -182,7 +182,7 @@ fn leader_refuses_while_an_in_sync_replica_may_be_reachable() {
     let code = |fleet: &mut Fleet| ask(fleet).err().map(|refusal| refusal.code());
     fleet.kill(1);
     fleet.kill(2);
-    assert_eq!(code(&mut fleet), Some(1260), "the nodes are not marked down yet");
+    assert_eq!(code(&mut fleet), Some(ErrorCode::NO_REPLICA_LOST), "the nodes are not marked down yet");
     fleet.run(Span::secs(4));
     let health = fleet.status().checks.into_iter().find(|check| check.code == "VOLUME_UNAVAILABLE");
     assert!(health.is_some_and(|check| check.action.contains("accept-stale")));
@@ -200,10 +200,18 @@ fn leader_refuses_while_an_in_sync_replica_may_be_reachable() {
         rebuild_cost: None,
     };
     fleet.send(node, Purpose::Other, heartbeat);
-    assert_eq!(code(&mut fleet), Some(1261), "node 3 reaches node 2 over the data network");
+    assert_eq!(
+        code(&mut fleet),
+        Some(ErrorCode::REPLICA_MAY_BE_REACHABLE),
+        "node 3 reaches node 2 over the data network"
+    );
     fleet.run(Span::secs(1));
     fleet.change_leader();
-    assert_eq!(code(&mut fleet), Some(1261), "the new leader has not listened yet");
+    assert_eq!(
+        code(&mut fleet),
+        Some(ErrorCode::REPLICA_MAY_BE_REACHABLE),
+        "the new leader has not listened yet"
+    );
     fleet.run(Span::secs(3));
     let Ok(AdminResponse::StalePlan(plan)) = ask(&mut fleet) else { panic!("{:?}", ask(&mut fleet)) };
     let request = AdminRequest::VolumeAcceptStale {

@@ -8,7 +8,7 @@ use meta::refusal::ObjectKind;
 use meta::view::WaitFor;
 use meta::{AdminRefusal, AdminRequest, AdminResponse, Op, Response, Setting};
 use proto::control::{MetaRefusal, MetaResponse, SessionKind};
-use proto::{Generation, Span, VolumeId};
+use proto::{ErrorCode, Generation, Span, VolumeId};
 
 const SIZE: u64 = 40 * MIB;
 const DAY: u64 = 86_400_000;
@@ -237,7 +237,7 @@ fn deleting_the_last_clone_lets_its_expired_source_be_purged() {
     let order = clone_request(None, "c", 1);
     fleet.admin(order).expect("cloned");
     fleet.settle(10);
-    assert_eq!(fleet.admin(delete_request("v", false, false)).unwrap_err().code(), 1408);
+    assert_eq!(fleet.admin(delete_request("v", false, false)).unwrap_err().code(), ErrorCode::HAS_CLONES);
     assert!(is_trashed(fleet.admin(delete_request("v", false, true))));
     fleet.run(Span::secs(60));
     let Ok(AdminResponse::Trash(list)) = fleet.admin(AdminRequest::TrashList) else { panic!("no list") };
@@ -264,10 +264,13 @@ fn a_name_selects_the_last_deleted_volume_and_an_id_selects_any() {
     assert_eq!(fleet.state.volume_named("first").map(|v| v.0), Some(ids[0]));
     assert_eq!(fleet.state.volume_named("v").map(|v| v.0), Some(ids[2]));
     let taken = fleet.admin(restore("v", None)).unwrap_err();
-    assert_eq!(taken.code(), 1504);
+    assert_eq!(taken.code(), ErrorCode::TRASHED_NAME_IN_USE);
     assert_eq!(taken.remedy(), format!("blockctl volume restore {} --as v-restored", ids[1]));
     fleet.admin(AdminRequest::VolumePurge { name: "v".into() }).expect("in the trash");
-    assert_eq!(fleet.admin(AdminRequest::VolumePurge { name: "v".into() }).unwrap_err().code(), 1007);
+    assert_eq!(
+        fleet.admin(AdminRequest::VolumePurge { name: "v".into() }).unwrap_err().code(),
+        ErrorCode::NOT_FOUND
+    );
     let Ok(AdminResponse::Volumes(all)) = fleet.admin(AdminRequest::VolumeList) else { panic!("no list") };
     assert_eq!(all.len(), 2, "trashed volumes are not listed");
 }
@@ -285,7 +288,7 @@ fn a_name_that_is_also_another_volumes_id_is_ambiguous() {
     }
     let purge = |fleet: &mut Fleet, name: &str| fleet.admin(AdminRequest::VolumePurge { name: name.into() });
     let twice = purge(&mut fleet, &name).unwrap_err();
-    assert_eq!((twice.code(), fleet.state.trash().len()), (1505, 2));
+    assert_eq!((twice.code(), fleet.state.trash().len()), (ErrorCode::AMBIGUOUS_IN_TRASH, 2));
     purge(&mut fleet, &format!("@{name}")).expect("a leading @ selects the id");
     assert!(fleet.state.trash().contains_key(&other) && fleet.state.trash().len() == 1);
     purge(&mut fleet, &name).expect("only one is left");
@@ -327,7 +330,7 @@ fn an_unsealed_protected_snapshot_blocks_trashing() {
     world.protected_snapshot(volume, "a", until).expect("the seal starts");
     let epoch = world.epoch(branch);
     assert_eq!(world.node(Op::Detach { branch, epoch, clean: false }), MetaResponse::Ok);
-    assert_eq!(world.refusal_code(trash_op(volume)), 1406);
+    assert_eq!(world.refusal_code(trash_op(volume)), ErrorCode::SNAPSHOT_PROTECTED);
 }
 
 #[test]

@@ -1,9 +1,18 @@
-//! The health codes that `blockctl cluster status` and `blockctl doctor` report.
+//! The health codes that `blockctl cluster status` and `blockctl doctor` report, in alphabetical order.
 
-use super::Entry;
+use crate::error::Explanation;
 
-/// All health codes, in alphabetical order.
-pub const HEALTH: &[Entry] = entries! {
+macro_rules! health_codes {
+    ($($(#[doc = $line:literal])+ $code:ident $title:literal)+) => {
+        $($(#[doc = $line])+ pub const $code: &str = stringify!($code);)+
+
+        /// The explanations of all codes, in alphabetical order.
+        pub const EXPLANATIONS: &[Explanation] =
+            &[$(Explanation { code: $code, title: $title, lines: &[$($line),+] }),+];
+    };
+}
+
+health_codes! {
     /// A verification or a drill has found that an object in the repository is missing or corrupt, so these backups
     /// cannot be restored completely. `blockctl backup verify` names them all. Back the volumes up again with `--full`,
     /// and verify again. The warning ends when each of the backups has passed a verification or has been deleted.
@@ -305,4 +314,4 @@ pub const HEALTH: &[Entry] = entries! {
     /// the nodes that are down. If their drives are lost for good, `blockctl volume accept-stale VOLUME
     /// --dry-run` shows whether outdated replicas exist, and what they lack.
     VOLUME_UNAVAILABLE "Data is unavailable"
-};
+}

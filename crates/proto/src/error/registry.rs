@@ -1,73 +1,93 @@
-//! The error codes of metad, blockd and `blockctl`.
+//! Every error code, in ascending order.
+//!
+//! An entry consists of the explanation and remedy, the name, the number, the exit code and the title. Scripts and the
+//! audit log rely on the numbers, so never change or reuse one. The hundreds group them by topic: for example, 11xx are
+//! about nodes and drives, and 14xx about snapshots.
 
-use super::Entry;
+use super::{ErrorCode, Explanation};
+use crate::exit;
 
-/// All error codes, in ascending order.
-///
-/// The hundreds group them by topic: 10xx general, 11xx nodes and drives, 12xx volumes, 14xx snapshots, 15xx
-/// clones, jobs and the trash, 16xx policies, 17xx metadata recovery, 19xx tools and connections, and 21xx
-/// certificates and access.
-pub const ERRORS: &[Entry] = entries! {
+macro_rules! error_codes {
+    ($($(#[doc = $line:literal])+ $name:ident = $number:literal, $exit:ident, $title:literal)+) => {
+        impl ErrorCode {
+            $($(#[doc = $line])+ pub const $name: ErrorCode = ErrorCode($number);)+
+
+            /// The explanations of all codes, in ascending order.
+            pub const EXPLANATIONS: &[Explanation] =
+                &[$(Explanation { code: concat!("E", $number), title: $title, lines: &[$($line),+] }),+];
+
+            /// Returns the usual exit code of this error, or [`exit::FAILURE`] for a code of a later release.
+            pub fn exit(self) -> u8 {
+                match self {
+                    $(ErrorCode::$name => exit::$exit,)+
+                    _ => exit::FAILURE,
+                }
+            }
+        }
+    };
+}
+
+error_codes! {
     /// The metad that received the request does not belong to a cluster. Create one with
     /// `blockctl cluster init`.
-    E1001 "Cluster is not initialized"
+    NO_CLUSTER = 1001, PRECONDITION, "Cluster is not initialized"
 
     /// `blockctl cluster init` can only run once. To add a metad to the cluster, use
     /// `blockctl cluster join`.
-    E1002 "Cluster already exists"
+    CLUSTER_EXISTS = 1002, CONFLICT, "Cluster already exists"
 
     /// A token enrolls one host, and expires after an hour by default. A `--node-only` token cannot enroll
     /// a metad. Create another on a host of the cluster with `blockctl cluster token`.
-    E1003 "Invalid join token"
+    INVALID_JOIN_TOKEN = 1003, PERMISSION, "Invalid join token"
 
     /// `blockctl cluster config get` lists the cluster-wide settings. The settings of a single node are
     /// in its `blockd.toml`.
-    E1004 "Unknown setting"
+    UNKNOWN_SETTING = 1004, USAGE, "Unknown setting"
 
     /// The error message gives the allowed range. Write durations as `500ms`, `20s`, `10m`, `1h` or
     /// `1d`, and switches as `on` or `off`.
-    E1005 "Invalid value for a setting"
+    INVALID_SETTING = 1005, USAGE, "Invalid value for a setting"
 
     /// A name consists of 1 to 128 letters, digits, `-`, `_` and `.`. It must not start with `-` or `.`.
-    E1006 "Invalid name"
+    INVALID_NAME = 1006, USAGE, "Invalid name"
 
     /// No object has this name or ID. Use the matching `list` command, such as `blockctl volume list`,
     /// to see which objects exist.
-    E1007 "Object not found"
+    NOT_FOUND = 1007, NOT_FOUND, "Object not found"
 
     /// Volume and node names must be unique in the cluster, and snapshot names must be unique in their
     /// volume. Choose another name.
-    E1008 "Name already in use"
+    NAME_IN_USE = 1008, CONFLICT, "Name already in use"
 
     /// The metad leader changed while it processed the request, so the request may or may not have
     /// taken effect. `blockctl` retries automatically, and metad recognizes a retry by its request ID.
     /// If you still see this error, check whether the change took effect, and run the command again if
     /// it did not.
-    E1009 "Outcome unknown after a leader change"
+    LEADER_CHANGED = 1009, UNKNOWN_OUTCOME, "Outcome unknown after a leader change"
 
     /// A drive must raise its warning before writes to it fail. To lower both thresholds, change
     /// `warn_percent` first. To raise both, change `full_percent` first.
-    E1076 "warn_percent would be above full_percent"
+    WARN_ABOVE_FULL = 1076, USAGE, "warn_percent would be above full_percent"
 
     /// Removing it would reduce redundancy. Run `blockctl node drain` or `blockctl drive drain`, wait
     /// for the job to finish, and then remove it. If a dead node or drive holds the last in-sync replicas
     /// of a volume, the job cannot finish before `blockctl volume accept-stale` has given them up.
-    E1101 "Node or drive still holds replicas"
+    HOLDS_REPLICAS = 1101, STATE, "Node or drive still holds replicas"
 
     /// Only a drained drive can be removed. Run `blockctl drive drain DRIVE` first.
-    E1102 "Drive is not drained"
+    DRIVE_NOT_DRAINED = 1102, STATE, "Drive is not drained"
 
     /// Guests on this node are using volumes. Stop the guests or migrate them to another node first.
-    E1103 "Node still has attached volumes"
+    NODE_HAS_ATTACHMENTS = 1103, STATE, "Node still has attached volumes"
 
     /// A running node cannot be removed. Stop its blockd, and then remove the node. The command waits up
     /// to 4 seconds for the node to be marked down. If the setting `node_dead` is longer, run it again. If you
     /// cannot stop it, lock it out with `blockctl node revoke`.
-    E1104 "Node is still running"
+    NODE_RUNNING = 1104, STATE, "Node is still running"
 
     /// A drive cannot move between nodes. Return it to its original node, or reformat it with
     /// `blockctl drive add PATH --force=REASON`, which erases it.
-    E1105 "Drive belongs to another node"
+    DRIVE_ON_OTHER_NODE = 1105, CONFLICT, "Drive belongs to another node"
 
     /// The drive's mount history lacks the last mount that metad recorded. The drive may be missing
     /// acknowledged writes, so its replicas are permanently stale. To replace the drive:
@@ -77,7 +97,7 @@ pub const ERRORS: &[Entry] = entries! {
     /// 2. Run `blockctl drive drain DRIVE` and wait for the job to finish.
     /// 3. Run `blockctl drive remove DRIVE`. The node then closes the drive.
     /// 4. To reuse the drive, reformat it with `blockctl drive add PATH --force=REASON`.
-    E1106 "Drive was restored from an image or copied"
+    DRIVE_ROLLED_BACK = 1106, STATE, "Drive was restored from an image or copied"
 
     /// A node ID belongs to the state directory (`state_dir`) that first registered it, and a process
     /// with another state directory tried to use the same ID. Either `blockd.toml` was copied from
@@ -87,36 +107,36 @@ pub const ERRORS: &[Entry] = entries! {
     /// `blockctl cluster token`, under a name of its own. If the host was reinstalled, run
     /// `blockctl node readmit NAME` and start blockd with an empty state directory. It then takes back its
     /// name and its drives.
-    E1107 "Node ID is already registered"
+    NODE_ID_IN_USE = 1107, CONFLICT, "Node ID is already registered"
 
     /// The node's `blockd.toml` or state directory names a different cluster, or none. A node ID is
     /// only valid in its own cluster. `blockctl node add` prints the settings that a new node needs.
-    E1108 "Node belongs to another cluster"
+    WRONG_CLUSTER = 1108, PRECONDITION, "Node belongs to another cluster"
 
     /// The daemon does not support the cluster's feature level. The level never falls, so a daemon cannot be
     /// downgraded below it. A daemon that is too new needs the cluster to be upgraded to an intermediate
     /// release first. See `docs/guides/upgrade.md`.
-    E1109 "Daemon is too old or too new for the cluster"
+    INCOMPATIBLE_RELEASE = 1109, PRECONDITION, "Daemon is too old or too new for the cluster"
 
     /// `blockctl drive remove` or `blockctl node remove` removed this drive, and its data now lives on
     /// other drives. To use it again, reformat it with `blockctl drive add PATH --force=REASON`.
-    E1110 "Drive was removed from the cluster"
+    DRIVE_REMOVED = 1110, CONFLICT, "Drive was removed from the cluster"
 
     /// `blockctl node readmit` hands a node over to a reinstalled host, but another host is running as that
     /// node. Stop its blockd first, or give the new host another name.
-    E1168 "Node to be readmitted is still running"
+    READMIT_WHILE_UP = 1168, STATE, "Node to be readmitted is still running"
 
     /// The request uses a feature of a new release, and the cluster's feature level has not risen yet.
     /// `blockctl cluster versions` shows which daemons or which setting hold it back.
-    E1169 "Feature level is too low"
+    FEATURE_LEVEL_TOO_LOW = 1169, PRECONDITION, "Feature level is too low"
 
     /// A volume's size must be a multiple of 512 bytes between 4 KiB and 16 TiB. The error message gives
     /// the nearest valid size.
-    E1201 "Invalid volume size"
+    INVALID_SIZE = 1201, USAGE, "Invalid volume size"
 
     /// The chunk size must be a power of two between 16 MiB and 4 GiB. The default of 256 MiB suits
     /// most volumes.
-    E1202 "Invalid chunk size"
+    INVALID_CHUNK_SIZE = 1202, USAGE, "Invalid chunk size"
 
     /// A guest is using the volume on the node that the message names. Stop the guest or disconnect it
     /// there. `blockctl volume delete VOLUME --force=REASON` deletes the volume anyway and logs the
@@ -127,122 +147,122 @@ pub const ERRORS: &[Entry] = entries! {
     /// was stopped or cut off from the network, if the volume was deleted, or if unflushed writes were
     /// given up. The guest then gets I/O errors, even if it reconnects, until it closes the volume or
     /// exits. Make sure that no other guest uses the volume, and restart this guest.
-    E1203 "Volume is attached"
+    VOLUME_ATTACHED = 1203, STATE, "Volume is attached"
 
     /// The volume's replicas are still being created, or no node has opened a session for it yet. Wait
     /// with `blockctl volume wait VOLUME --state ready`.
-    E1204 "Volume is not ready"
+    VOLUME_NOT_READY = 1204, STATE, "Volume is not ready"
 
     /// Data beyond the new end would be lost. Shrink the guest's file system first. Then use
     /// `blockctl volume resize VOLUME --size SIZE --force`, which only succeeds if no data lies beyond
     /// the new end. Add `--discard` to destroy any such data.
-    E1205 "Resize would shrink the volume"
+    WOULD_SHRINK = 1205, STATE, "Resize would shrink the volume"
 
     /// Another request changed the volume while this one was being processed. Check
     /// `blockctl volume show VOLUME`, and run the command again.
-    E1206 "Volume was modified concurrently"
+    VOLUME_CHANGED = 1206, CONFLICT, "Volume was modified concurrently"
 
     /// Each replica of a chunk needs its own node, and too few nodes have a usable drive. A node does
     /// not count if it is drained or full, or has no drive. Add nodes, or ask for fewer copies.
     ///
     /// Nodes that are down count, and get their replicas when they return. But as many nodes must be
     /// up as a write needs: by default two, or one for a volume with up to two copies.
-    E1207 "Not enough nodes"
+    TOO_FEW_NODES = 1207, PRECONDITION, "Not enough nodes"
 
     /// A drive failed or was removed after metad had chosen it for a replica. Run the command again.
-    E1208 "Placement is outdated"
+    PLACEMENT_OUTDATED = 1208, FAILURE, "Placement is outdated"
 
     /// The number of copies must be between 1 and 5.
-    E1209 "Invalid number of copies"
+    INVALID_COPIES = 1209, USAGE, "Invalid number of copies"
 
     /// `min-in-sync` must be between 1 and the number of copies.
-    E1210 "Invalid minimum of in-sync replicas"
+    INVALID_MIN_IN_SYNC = 1210, USAGE, "Invalid minimum of in-sync replicas"
 
     /// `blockctl volume wait --state` accepts `ready`, `healthy`, `attached`, `detached` and `deleted`.
-    E1211 "Unknown volume state"
+    UNKNOWN_VOLUME_STATE = 1211, USAGE, "Unknown volume state"
 
     /// The volume did not reach the requested state in time. The `cause` line gives the reason. Any
     /// background work continues, so you can wait again or inspect the volume with
     /// `blockctl volume show VOLUME`.
-    E1212 "Timed out waiting for the volume"
+    VOLUME_TIMEOUT = 1212, STATE, "Timed out waiting for the volume"
 
     /// The verification, or the resync of a replica that is being repaired, is still running. Run the
     /// command with a longer `--timeout` to get a result.
-    E1213 "Timed out waiting for verification"
+    VERIFY_TIMEOUT = 1213, UNKNOWN_OUTCOME, "Timed out waiting for verification"
 
     /// A verification runs in the volume's session, and metad opens one for a detached volume. No session
     /// took up the request within 30 seconds. `blockctl cluster status` shows whether nodes are down, and
     /// `blockctl volume show VOLUME` shows what the session is waiting for.
-    E1214 "Verification did not start"
+    VERIFY_NOT_STARTED = 1214, FAILURE, "Verification did not start"
 
     /// The nodes measure a volume in the background, which takes a few seconds for each TiB that a node
     /// holds. At most eight volumes are measured at once, and a measurement restarts when one of the
     /// volume's snapshots is created or deleted. Run the command with a longer `--timeout`.
-    E1217 "Timed out measuring space usage"
+    MEASURE_TIMEOUT = 1217, FAILURE, "Timed out measuring space usage"
 
     /// `blockctl volume accept-loss` only applies when every reachable replica lost power with
     /// unflushed writes, and the volume is waiting for a missing replica that may still have those
     /// writes. This volume is not in that state. `blockctl volume show VOLUME` shows whether it is
     /// waiting for something else.
-    E1218 "No data loss to accept"
+    NO_LOSS_TO_ACCEPT = 1218, STATE, "No data loss to accept"
 
     /// A clone reads its unwritten blocks from its parent, so fewer copies of the parent would also
     /// reduce the clone's redundancy. Flatten the clones that the message names, or lower their number
     /// of copies first. A clone in the trash counts until it is purged.
-    E1252 "Clones need more copies"
+    CLONES_NEED_COPIES = 1252, STATE, "Clones need more copies"
 
     /// `blockctl volume accept-stale` only applies to chunks whose in-sync replicas are all on drives
     /// that are marked down. `blockctl volume show VOLUME` shows the state of the replicas. If a clone
     /// waits for lost data of its parent, run the command on the parent, which the error names.
-    E1260 "No replicas are lost"
+    NO_REPLICA_LOST = 1260, STATE, "No replicas are lost"
 
     /// A drive with an in-sync replica is marked down, but there are signs that it is running. It may
     /// have the newest data, and may even serve a guest. Wait for it to come up, or repair its node's
     /// network. If it is really lost, power off its node. After a change of the metad leader, run the
     /// command again a few seconds later.
-    E1261 "An in-sync replica may still be reachable"
+    REPLICA_MAY_BE_REACHABLE = 1261, STATE, "An in-sync replica may still be reachable"
 
     /// A chunk has lost all its in-sync replicas, and no replica that was in-sync earlier is on a drive
     /// that is up. If the error names a node, start it. Otherwise the chunk's data is gone. Copy the
     /// other chunks with `blockctl volume salvage`, and then delete the volume.
-    E1262 "No stale replica to accept"
+    NO_STALE_REPLICA = 1262, STATE, "No stale replica to accept"
 
     /// `blockctl volume migrate --cancel` withdraws a permission that the target has not used yet.
     /// `blockctl volume show VOLUME` shows such a permission. Once the target has opened the volume,
     /// cancel the migration in the hypervisor instead.
-    E1284 "No migration is pending"
+    NO_MIGRATION = 1284, STATE, "No migration is pending"
 
     /// A volume takes one snapshot at a time, and a request waits up to 5 seconds for the previous one.
     /// Run the command again.
-    E1401 "Another snapshot is in progress"
+    SNAPSHOT_BUSY = 1401, STATE, "Another snapshot is in progress"
 
     /// The volume could not complete and flush its in-flight writes within 5 seconds (1 second for a
     /// group). Typically a replica had just failed, or the volume was deleted. No snapshot was created
     /// for any volume in the request, and I/O continues. Check `blockctl volume show VOLUME`, and run
     /// the command again.
-    E1402 "Snapshot was aborted"
+    SNAPSHOT_ABORTED = 1402, FAILURE, "Snapshot was aborted"
 
     /// A group snapshot pauses writes on all of its volumes, so it only starts when each volume is
     /// cleanly detached or has a responsive session. The volumes in the message were not ready within
     /// 10 seconds. Nothing was changed. Check them with `blockctl volume show VOLUME`.
-    E1403 "Snapshot group is not ready"
+    GROUP_NOT_READY = 1403, FAILURE, "Snapshot group is not ready"
 
     /// The volume's session is still flushing the snapshot's writes. Within a few seconds the snapshot
     /// is either complete or aborted. Run the command again then.
-    E1404 "Snapshot is still being created"
+    SNAPSHOT_NOT_READY = 1404, STATE, "Snapshot is still being created"
 
     /// Another request renamed the snapshot while this one was being processed. Check
     /// `blockctl snapshot list`, and run the command again.
-    E1405 "Snapshot was renamed concurrently"
+    SNAPSHOT_CHANGED = 1405, CONFLICT, "Snapshot was renamed concurrently"
 
     /// Neither the snapshot nor its volume can be deleted before the date in the message, and the
     /// protection can normally only be extended. To lift it, run
     /// `blockctl snapshot protect VOLUME@SNAPSHOT --until none --force=REASON`. The reason is logged.
-    E1406 "Snapshot is protected"
+    SNAPSHOT_PROTECTED = 1406, PERMISSION, "Snapshot is protected"
 
     /// Deleting the volume would also delete its snapshots. Delete them first, or add
     /// `--with-snapshots`.
-    E1407 "Volume has snapshots"
+    HAS_SNAPSHOTS = 1407, STATE, "Volume has snapshots"
 
     /// A clone reads all data that it has not overwritten from its parent. Delete or flatten the clones
     /// first. Alternatively, `blockctl volume delete VOLUME --to-trash` keeps the volume in the trash
@@ -250,70 +270,70 @@ pub const ERRORS: &[Entry] = entries! {
     ///
     /// A clone in the trash still counts, because it can be restored. A volume that was rolled back to
     /// its own snapshot does not count as a clone.
-    E1408 "Snapshot or volume has clones"
+    HAS_CLONES = 1408, STATE, "Snapshot or volume has clones"
 
     /// A volume can have at most 10,000 snapshots. Delete some of them.
-    E1409 "Too many snapshots"
+    TOO_MANY_SNAPSHOTS = 1409, FULL, "Too many snapshots"
 
     /// A group can contain at most 256 volumes, and each volume only once.
-    E1410 "Invalid snapshot group"
+    INVALID_GROUP = 1410, USAGE, "Invalid snapshot group"
 
     /// A key follows the rules for names (see E1006). A value has at most 255 printable bytes. An
     /// object can have at most 32 labels.
-    E1411 "Invalid label"
+    INVALID_LABEL = 1411, USAGE, "Invalid label"
 
     /// A protection that has already ended would protect nothing. Give a later date, or a duration such
     /// as `30d`. If the date is right, check the clocks of the cluster and of this machine.
-    E1476 "Protection date is in the past"
+    PROTECTION_IN_PAST = 1476, USAGE, "Protection date is in the past"
 
     /// A clone must be at least as large as its source. Omit `--size`, or give a larger size.
-    E1501 "Clone is smaller than its source"
+    CLONE_TOO_SMALL = 1501, USAGE, "Clone is smaller than its source"
 
     /// The volume has no parent, so there is nothing to flatten. Either it was never cloned or rolled
     /// back, or it has already been flattened.
-    E1502 "Volume is not a clone"
+    NOT_A_CLONE = 1502, STATE, "Volume is not a clone"
 
     /// Only a running job can be cancelled. A job also ends when its volume is deleted or rolled back.
-    E1503 "Job has already ended"
+    JOB_ENDED = 1503, STATE, "Job has already ended"
 
     /// Another volume took the name after this one was deleted. Restore it under a new name with
     /// `--as NAME`.
-    E1504 "Name of the deleted volume is in use"
+    TRASHED_NAME_IN_USE = 1504, CONFLICT, "Name of the deleted volume is in use"
 
     /// One deleted volume has a name, such as `v12`, that is also the ID of another. Write `@v12` to
     /// select by ID. The name becomes unambiguous once the volume with that ID is restored or purged.
-    E1505 "Ambiguous volume in the trash"
+    AMBIGUOUS_IN_TRASH = 1505, CONFLICT, "Ambiguous volume in the trash"
 
     /// While a volume is being shrunk, it cannot be attached, grown or snapshotted. A shrink also
     /// cannot start while another job is running on the volume. Use `blockctl job wait` or
     /// `blockctl job cancel`.
-    E1506 "A job is running on the volume"
+    JOB_RUNNING = 1506, STATE, "A job is running on the volume"
 
     /// A clone, like a volume that was rolled back, would still read its parent's data beyond the new
     /// end. Run `blockctl volume flatten VOLUME` first.
-    E1507 "Cannot shrink a clone"
+    CANNOT_SHRINK_CLONE = 1507, STATE, "Cannot shrink a clone"
 
     /// The quota must cover the manual snapshots plus all snapshots that the volume's policies will
     /// eventually retain. This is checked up front so that a scheduled snapshot does not fail later.
     /// Retain fewer snapshots, raise the quota with `blockctl volume quota VOLUME --snapshots N`, or
     /// exempt policies with `--manual-only`.
-    E1601 "Policy exceeds the snapshot quota"
+    POLICY_EXCEEDS_QUOTA = 1601, STATE, "Policy exceeds the snapshot quota"
 
     /// The volume has reached its snapshot quota. Part of the quota is reserved for the snapshots that
     /// its policies will retain, and the safety snapshot of a rollback counts too. Delete snapshots, or
     /// raise the quota with `blockctl volume quota VOLUME --snapshots N`.
-    E1602 "Snapshot quota exceeded"
+    SNAPSHOT_QUOTA = 1602, FULL, "Snapshot quota exceeded"
 
     /// Detach the policy from all volumes with `blockctl policy detach` before you delete it.
     /// `blockctl policy show POLICY` lists the volumes.
-    E1603 "Policy is still attached"
+    POLICY_ATTACHED = 1603, STATE, "Policy is still attached"
 
     /// `blockctl policy show POLICY` lists the volumes that the policy is attached to.
-    E1604 "Policy is not attached to the volume"
+    POLICY_NOT_ATTACHED = 1604, NOT_FOUND, "Policy is not attached to the volume"
 
     /// A policy needs a valid schedule that is due at some time, a retention rule that keeps between 1
     /// and 1,000 snapshots per volume, and a name of at most 112 bytes.
-    E1605 "Invalid policy"
+    INVALID_POLICY = 1605, USAGE, "Invalid policy"
 
     /// The metadata was restored from a backup or rebuilt from the drives, and some drives that may
     /// hold newer data of this volume have not reported yet. The volume cannot be attached until they
@@ -321,672 +341,672 @@ pub const ERRORS: &[Entry] = entries! {
     ///
     /// Start the nodes that are down. If a drive will never return, run `blockctl drive lost DRIVE`,
     /// which gives up any data that only this drive held.
-    E1701 "Volume is frozen"
+    VOLUME_FROZEN = 1701, STATE, "Volume is frozen"
 
     /// The volume is a clone, and metad does not know its parent either. Adopt the parent with
     /// `blockctl cluster adopt`, and then the clone.
-    E1702 "Parent must be adopted first"
+    PARENT_NOT_ADOPTED = 1702, STATE, "Parent must be adopted first"
 
     /// `cluster recover-from-drives` compares `--cluster` with the ID of the node on the same host, because no
     /// node could join after a typo. On a host without a node, check the ID yourself and add `--offline`.
-    E1784 "No node confirms the cluster ID"
+    CLUSTER_ID_UNCONFIRMED = 1784, PRECONDITION, "No node confirms the cluster ID"
 
     /// Either no member of a cluster responds at the given addresses, or the metads respond but have no
     /// leader. The `cause` line says which, and gives the error for each address. In the first case, start
     /// the metads and check `--endpoint`, `BLOCKD_ENDPOINT` or `--dir`. In the second, check the network
     /// between the metads. I/O on attached volumes continues without a leader.
-    E1900 "Cannot reach a metad leader"
+    NO_LEADER = 1900, UNREACHABLE, "Cannot reach a metad leader"
 
     /// Only the leader serves requests. The error includes the leader's address if it is known.
     /// `blockctl` and the client library follow this redirect automatically.
-    E1901 "metad is not the leader"
+    NOT_LEADER = 1901, UNREACHABLE, "metad is not the leader"
 
     /// `blockctl cluster init` and `blockctl cluster join` contact each new metad before they add it.
     /// Nothing was changed. Start the metad, and check its address.
-    E1903 "New metad is unreachable"
+    NEW_METAD_UNREACHABLE = 1903, PRECONDITION, "New metad is unreachable"
 
     /// The metad at this address has a different ID or belongs to another cluster. Nothing was changed.
     /// Check `id` in its `metad.toml`. A metad whose `state_dir` was used in another cluster needs an
     /// empty one.
-    E1904 "Unexpected metad at the address"
+    WRONG_METAD = 1904, PRECONDITION, "Unexpected metad at the address"
 
     /// No metad in the cluster has this ID. `blockctl cluster status` lists the members.
-    E1905 "metad is not a member"
+    NOT_A_MEMBER = 1905, NOT_FOUND, "metad is not a member"
 
     /// A cluster needs at least one metad. Add another with `blockctl cluster join` first.
-    E1906 "Cannot remove the last metad"
+    LAST_METAD = 1906, PRECONDITION, "Cannot remove the last metad"
 
     /// Another change to the set of metads is in progress, or the request conflicts with the current
     /// members. Check `blockctl cluster status`, and try again later.
-    E1907 "Membership change failed"
+    MEMBERSHIP_BUSY = 1907, STATE, "Membership change failed"
 
     /// The admin socket does not exist, nothing is listening on it, or blockd is shutting down. Check
     /// that blockd is running. If `admin_socket` in `blockd.toml` is not the default, give the path
     /// with `--socket`.
-    E1908 "Cannot reach blockd"
+    BLOCKD_UNREACHABLE = 1908, UNREACHABLE, "Cannot reach blockd"
 
     /// The request was sent but no complete response arrived, so it may or may not have taken effect.
     /// Check whether it did, and run the command again if it did not.
-    E1909 "Request timed out"
+    TIMEOUT = 1909, UNKNOWN_OUTCOME, "Request timed out"
 
     /// The request is malformed, or `blockctl` and metad have different versions. Use the `blockctl`
     /// that belongs to metad's release.
-    E1910 "metad did not understand the request"
+    UNSUPPORTED_REQUEST = 1910, FAILURE, "metad did not understand the request"
 
     /// The message comes from blockd. Its log has more detail.
-    E1911 "blockd refused the request"
+    BLOCKD_REFUSED = 1911, FAILURE, "blockd refused the request"
 
     /// The admin socket (mode 0600) is only accessible to the user that runs blockd, so run the command
     /// as that user or as root. If the message names a drive instead, give blockd's user access to that
     /// device.
-    E1912 "Permission denied"
+    PERMISSION_DENIED = 1912, PERMISSION, "Permission denied"
 
     /// Each metad needs a unique ID of 1 or higher, and a `HOST:PORT` address at which the other metads
     /// can reach it. Nothing was changed.
-    E1913 "Invalid metad ID or address"
+    INVALID_MEMBER = 1913, USAGE, "Invalid metad ID or address"
 
     /// So many metads are down that the rest would have no majority without this one, and the removal
     /// could not be undone. Start the metads that are down, or first remove one that is permanently
     /// gone with `blockctl cluster leave --id ID`.
-    E1914 "Removal would lose the quorum"
+    WOULD_LOSE_QUORUM = 1914, PRECONDITION, "Removal would lose the quorum"
 
     /// A restore or recovery needs a metad with an empty `state_dir`. Use another metad, or, if you no
     /// longer need this one's state, stop it and move its `state_dir` away.
-    E1915 "metad already belongs to a cluster"
+    METAD_HAS_CLUSTER = 1915, PRECONDITION, "metad already belongs to a cluster"
 
     /// The data that metad received is not a backup, is damaged, or was written by a newer metad. Use
     /// another backup, or run the version of metad that wrote this one.
-    E1916 "metad cannot restore the backup"
+    METADATA_NOT_RESTORED = 1916, PRECONDITION, "metad cannot restore the backup"
 
     /// The command line is invalid. Add `--help` to a command to see its arguments and examples.
-    E1920 "Invalid usage"
+    USAGE = 1920, USAGE, "Invalid usage"
 
     /// A destructive command asks you to type the object's name. Without a terminal, it requires
     /// `--yes`. Use `--dry-run` to see what the command would do.
-    E1921 "Confirmation required"
+    NOT_CONFIRMED = 1921, USAGE, "Confirmation required"
 
     /// `blockctl explain` accepts an error code such as `E1203`, from the first line of an error, or a
     /// health code such as `NODE_DOWN`, from `blockctl cluster status`.
-    E1922 "Unknown code"
+    UNKNOWN_CODE = 1922, NOT_FOUND, "Unknown code"
 
     /// Job IDs look like `j3`. `blockctl job list` shows them.
-    E1923 "Invalid job ID"
+    INVALID_JOB_ID = 1923, USAGE, "Invalid job ID"
 
     /// The command stopped waiting, but the job is still running. `blockctl job show JOB` shows its
     /// progress and anything that blocks it. `blockctl job wait JOB` resumes waiting.
-    E1924 "Timed out waiting for the job"
+    JOB_TIMEOUT = 1924, STATE, "Timed out waiting for the job"
 
     /// The file was not written by `blockctl cluster backup`, is truncated, or fails its checksum. Use
     /// another backup.
-    E1925 "Invalid backup file"
+    INVALID_METADATA_BACKUP = 1925, FAILURE, "Invalid backup file"
 
     /// `blockctl cluster backup` and `blockctl key export` never overwrite a file. Choose another path.
-    E1926 "Backup file already exists"
+    FILE_EXISTS = 1926, CONFLICT, "Backup file already exists"
 
     /// A file could not be read or written, or another system call failed. The message names the file
     /// and the error.
-    E1930 "Operating system error"
+    OS_ERROR = 1930, FAILURE, "Operating system error"
 
     /// The command received Ctrl-C or SIGTERM. If it had already requested a change, that change may
     /// still take effect.
-    E1931 "Command was interrupted"
+    INTERRUPTED = 1931, INTERRUPTED, "Command was interrupted"
 
     /// `blockctl load` could not connect to the export, or could not read or write its log. Check the
     /// URI and the path of the log.
-    E1940 "Load test could not run"
+    LOAD_FAILED = 1940, FAILURE, "Load test could not run"
 
     /// The file is not a snapshot stream, is truncated or damaged, or has a newer format. The message
     /// names the frame. Nothing was imported. An interrupted export can be completed with
     /// `blockctl snapshot export --resume`.
-    E1941 "Invalid snapshot stream"
+    INVALID_STREAM = 1941, FAILURE, "Invalid snapshot stream"
 
     /// Both snapshots must belong to the same volume, with no rollback between them, and the older one
     /// must be named first. They must be complete, and must not be deleted while the command runs.
-    E1942 "Snapshots cannot be compared or exported"
+    NOT_EXPORTABLE = 1942, CONFLICT, "Snapshots cannot be compared or exported"
 
     /// The node's NBD socket was unreachable, the node refused the export, or a read or write failed.
     /// Check `--nbd` and the node's log.
-    E1943 "NBD request failed"
+    NBD_FAILED = 1943, FAILURE, "NBD request failed"
 
     /// The volume's newest snapshot must be the base of the stream. It is matched by ID, so its name
     /// may differ. The volume must also have the stream's size, be detached, and be unmodified since
     /// that snapshot. Import streams in order, starting with the full one, and do not write to the
     /// target volume.
-    E1944 "Incremental stream does not match the volume"
+    STREAM_MISMATCH = 1944, PRECONDITION, "Incremental stream does not match the volume"
 
     /// After a failed full import, the new volume is deleted, unless the message reports otherwise.
     /// After a failed incremental import, the volume may hold part of the stream, but its snapshots are
     /// unchanged. Run the same command again to complete it, and do not write to the volume until then.
-    E1945 "Import failed"
+    IMPORT_FAILED = 1945, FAILURE, "Import failed"
 
     /// No drive could be read, a running blockd holds the drives, they contain no such volume, or the
     /// image file already exists. `blockd salvage` prints the reason above this error. The drives were
     /// not modified.
-    E1946 "Salvage failed"
+    SALVAGE_FAILED = 1946, FAILURE, "Salvage failed"
 
     /// A file or process of the development cluster could not be accessed. The message names it and
     /// gives the error.
-    E1950 "Operating system error in the development cluster"
+    DEV_OS_ERROR = 1950, FAILURE, "Operating system error in the development cluster"
 
     /// The directory has no `cluster.json`. Create a cluster with `blockctl --dir DIR dev up`.
-    E1951 "No development cluster in the directory"
+    DEV_NO_CLUSTER = 1951, NOT_FOUND, "No development cluster in the directory"
 
     /// A development cluster needs its own directory, so that `blockctl dev down --wipe` cannot delete
     /// other files. Choose a new or empty `--dir`.
-    E1952 "Directory is not empty"
+    DEV_NOT_EMPTY = 1952, CONFLICT, "Directory is not empty"
 
     /// Linux limits the path of a Unix socket to 107 bytes. Use a shorter `--dir`.
-    E1953 "Socket path is too long"
+    DEV_PATH_TOO_LONG = 1953, USAGE, "Socket path is too long"
 
     /// The drives are sparse files, but formatting writes each drive's journal in full. A journal takes
     /// one sixteenth of the drive, at least 64 MiB and at most 2 GiB. Free some space, or lower
     /// `--nodes` or `--drive-size`.
-    E1954 "Not enough free space for the development cluster"
+    DEV_NO_SPACE = 1954, FULL, "Not enough free space for the development cluster"
 
     /// The number of nodes and the drive size are fixed when the cluster is created. Omit `--nodes` and
     /// `--drive-size` to restart it, or delete it with `blockctl dev down --wipe`.
-    E1955 "Development cluster has a different size"
+    DEV_SIZE_MISMATCH = 1955, CONFLICT, "Development cluster has a different size"
 
     /// `blockctl` looks for `blockd` and `metad` in its own directory.
     /// Build them with `cargo build -p blockd -p metad -p blockctl`.
-    E1956 "Program not found"
+    DEV_MISSING_PROGRAM = 1956, PRECONDITION, "Program not found"
 
     /// The nodes of a development cluster are named `n1`, `n2` and so on, and its metads `m1` to `m3`.
     /// You can also use `metad-leader` and `all`.
-    E1957 "Unknown process"
+    DEV_UNKNOWN_DAEMON = 1957, NOT_FOUND, "Unknown process"
 
     /// The error shows the last lines of the daemon's log, which usually give the reason.
-    E1958 "Daemon exited during startup"
+    DEV_EXITED = 1958, FAILURE, "Daemon exited during startup"
 
     /// The daemon started but was not serving requests within the timeout. Check its log.
-    E1959 "Daemon did not become ready"
+    DEV_NOT_READY = 1959, FAILURE, "Daemon did not become ready"
 
     /// The process was still running after the signal. If it survives SIGKILL, it is blocked in a
     /// system call, which `/proc/PID/stack` shows.
-    E1960 "Process did not exit"
+    DEV_STILL_RUNNING = 1960, FAILURE, "Process did not exit"
 
     /// `metad-leader` cannot be resolved, because an election is in progress or a majority of the
     /// metads is down. Run `blockctl dev start all`.
-    E1961 "Development cluster has no metad leader"
+    DEV_NO_LEADER = 1961, UNREACHABLE, "Development cluster has no metad leader"
 
     /// `blockd format` failed. The message includes its output.
-    E1962 "Cannot format a development drive"
+    DEV_FORMAT_FAILED = 1962, FAILURE, "Cannot format a development drive"
 
     /// A file in the cluster's directory was edited or only partly written. If you do not need the
     /// cluster, stop its processes and delete the directory.
-    E1963 "Development cluster file is damaged"
+    DEV_DAMAGED = 1963, FAILURE, "Development cluster file is damaged"
 
     /// Another `blockctl dev up` is still creating the cluster, or was killed with SIGKILL before it
     /// could clean up. `blockctl dev down --wipe` stops the remaining processes and deletes the
     /// cluster.
-    E1964 "Development cluster is incomplete"
+    DEV_INCOMPLETE = 1964, STATE, "Development cluster is incomplete"
 
     /// This blockd already has the drive open, or something else holds it, such as another blockd, a
     /// mounted file system or LVM. Release it, or choose another device. To make this node close one of
     /// its drives, run `blockctl drive remove DRIVE`.
-    E1970 "Drive is in use"
+    DRIVE_IN_USE = 1970, CONFLICT, "Drive is in use"
 
     /// The device contains a file system, a RAID member or a blockd drive. Nothing was changed. To
     /// erase it, run `blockctl drive add PATH --force=REASON`.
-    E1971 "Drive is not empty"
+    DRIVE_NOT_EMPTY = 1971, PRECONDITION, "Drive is not empty"
 
     /// The device is too small, is neither a block device nor a regular file, belongs to another node
     /// or cluster, or has contents that cannot be trusted. The message gives the reason.
-    E1972 "Drive cannot be used"
+    DRIVE_UNUSABLE = 1972, PRECONDITION, "Drive cannot be used"
 
     /// Check the kernel log (`dmesg`). If the device recovers, add it again with
     /// `blockctl drive add PATH --no-format`. Otherwise, replace it.
-    E1973 "Drive has I/O errors"
+    DRIVE_IO_ERROR = 1973, FAILURE, "Drive has I/O errors"
 
     /// The path does not exist on the node. To use a regular file as a drive, create it with
     /// `truncate -s 10G PATH`.
-    E1974 "Drive not found"
+    DRIVE_NOT_FOUND = 1974, NOT_FOUND, "Drive not found"
 
     /// Electing a leader requires a majority of the metads, and fewer are reachable from this machine.
     /// The `cause` line names both groups. Start the metads that are down, or repair the network. If they
     /// are permanently lost, see `docs/guides/metadata-recovery.md`. I/O on attached volumes continues.
     ///
     /// The exit code is 21 instead of 20 if a metad received the request and did not respond.
-    E1984 "The metads have lost their quorum"
+    NO_QUORUM = 1984, UNREACHABLE, "The metads have lost their quorum"
 
     /// Over TCP, metad serves only clients with a certificate of the cluster. On a host of the cluster, run
     /// `blockctl` as root without `--endpoint`. For other machines, create a certificate with
     /// `blockctl user create`. See `docs/guides/security.md`.
-    E2100 "Client certificate required"
+    CERTIFICATE_REQUIRED = 2100, PERMISSION, "Client certificate required"
 
     /// The role of the user or token does not include the request, or the request names an object outside its
     /// project. `docs/guides/roles.md` lists what each role may do. A node can act only as itself.
-    E2101 "Request is not permitted"
+    FORBIDDEN = 2101, PERMISSION, "Request is not permitted"
 
     /// The user was deleted or has a newer certificate, or the host was removed, revoked or replaced. A user
     /// needs `blockctl user create`. A host needs an empty state directory and `blockctl cluster join`.
-    E2102 "Certificate was revoked"
+    CERTIFICATE_REVOKED = 2102, PERMISSION, "Certificate was revoked"
 
     /// None of the metads that the token lists responded as the leader. The `cause` line has the result for each.
     /// Check that port 7400 is open and that the clock of this host is right. A token also stops working when
     /// the certificate authority is replaced.
-    E2103 "Cannot reach the cluster to join"
+    JOIN_UNREACHABLE = 2103, UNREACHABLE, "Cannot reach the cluster to join"
 
     /// `blockctl cluster metads` lists the enrolled metads. If the host was reinstalled, remove its old metad with
     /// `blockctl cluster leave`, and join again. Otherwise, choose another name with `--node-name`.
-    E2104 "Metad is already enrolled"
+    METAD_ENROLLED = 2104, CONFLICT, "Metad is already enrolled"
 
     /// `blockctl` looks for the socket of a local metad, then at `BLOCKD_ENDPOINT`, and then for a configuration
     /// file. On a host of the cluster, check `systemctl status metad`. Elsewhere, copy the directory that
     /// `blockctl user create` wrote to `~/.config/blockd`.
-    E2105 "No cluster found"
+    NOT_CONFIGURED = 2105, UNREACHABLE, "No cluster found"
 
     /// Every daemon must learn of the new authority before the old one is retired. Meanwhile the daemons keep
     /// working, but users whose certificates are from the old authority may be locked out: see `blockctl user list`.
     /// A daemon that is down during `blockctl cluster rotate-ca --force` cannot connect afterwards:
     /// run `blockctl cluster join` with a new token on its host.
-    E2106 "Rotation is waiting for daemons"
+    ROTATION_WAITING = 2106, STATE, "Rotation is waiting for daemons"
 
     /// The configuration file must have the keys `endpoints` and `certificates`, and the directory that it names
     /// must hold `client-key.pem`, `client-cert.pem` and `ca-cert.pem`.
-    E2107 "Invalid configuration file or credential"
+    INVALID_CLIENT_CONFIG = 2107, FAILURE, "Invalid configuration file or credential"
 
     /// A host belongs to one cluster, under one name and address. To move it to another address, see
     /// `docs/guides/addresses.md`. To start over, run `blockctl node remove` on another host, and then
     /// `blockctl node reset` on this one.
-    E2300 "Host already belongs to a cluster"
+    HOST_HAS_CLUSTER = 2300, CONFLICT, "Host already belongs to a cluster"
 
     /// `--address` and `--storage-address` name the host on which the command runs, as the other hosts reach it.
     /// `ip address` lists its addresses. A host name must resolve to one of them here too, and Debian often maps
     /// it to 127.0.1.1 in `/etc/hosts` instead.
-    E2301 "Address cannot be used on this host"
+    UNUSABLE_ADDRESS = 2301, USAGE, "Address cannot be used on this host"
 
     /// A host that joins must be able to connect to metad (port 7400) on a voter and, unless it is a witness, to
     /// blockd (port 7420) on the other nodes. Check the firewall and the routes, and run the command again.
-    E2302 "Cannot reach the other hosts"
+    HOSTS_UNREACHABLE = 2302, UNREACHABLE, "Cannot reach the other hosts"
 
     /// `blockctl node reset` deletes the host's keys and its copy of the metadata, so the cluster must have
     /// removed the host first. If the cluster no longer exists, or is to be given up, add `--force`.
-    E2303 "Host has not been removed"
+    HOST_NOT_REMOVED = 2303, PRECONDITION, "Host has not been removed"
 
     /// systemd is not running, or lacks `metad.service` and `blockd.service`. With `--no-systemd`, the command
     /// writes the configuration and waits while you start the daemons.
-    E2304 "Services are not installed"
+    SERVICES_MISSING = 2304, PRECONDITION, "Services are not installed"
 
     /// `journalctl -u metad -u blockd` gives the reason. Correct it and run the same command again, which
     /// continues where it stopped.
-    E2305 "Daemon did not start or stop"
+    SERVICE_FAILED = 2305, FAILURE, "Daemon did not start or stop"
 
     /// The message gives the reason. A volume can be attached on only one node at a time, and
     /// `blockctl volume show` names that node.
-    E2400 "Cannot open the volume for a kernel device"
+    DEVICE_NOT_OPENED = 2400, STATE, "Cannot open the volume for a kernel device"
 
     /// `blockctl volume map --list` shows the devices of this host. `blockctl volume show` tells on which node a
     /// volume is attached.
-    E2401 "Volume is not mapped"
+    NOT_MAPPED = 2401, NOT_FOUND, "Volume is not mapped"
 
     /// The cause gives the reason for each method that was tried. Mapping needs root, and one of the kernel modules
     /// `ublk_drv` and `nbd`, or else `fuse` and `loop`. See `docs/guides/kernel-devices.md`.
-    E2402 "Cannot create the device"
+    DEVICE_NOT_CREATED = 2402, PRECONDITION, "Cannot create the device"
 
     /// A device is fenced if another guest has used its volume meanwhile, and has failed if it was removed or has
     /// lost its server. Neither recovers, because the data that this host has cached may be out of date. The error
     /// also occurs if the device's name has passed to another volume or snapshot. Unmount the device, unmap it,
     /// and map it again.
-    E2403 "Device is fenced or has failed"
+    DEVICE_FAILED = 2403, STATE, "Device is fenced or has failed"
 
     /// The device or one of its partitions is mounted, is open in a process, or is part of another device, such as a
     /// logical volume. The cause names the user. With `--force`, that user gets I/O errors.
-    E2404 "Device is in use"
+    DEVICE_IN_USE = 2404, STATE, "Device is in use"
 
     /// Before Linux 6.16, a ublk device keeps the size with which it was created. The volume was not changed. Unmap
     /// it, resize it, and map it again. A device that is mapped with `--method nbd` grows online.
-    E2405 "Device cannot be resized"
+    DEVICE_NOT_RESIZED = 2405, PRECONDITION, "Device cannot be resized"
 
     /// The device is still mapped. Its flush failed, or waits for blockd or for a blocked volume. Check
     /// `blockctl volume map --list` and `blockctl volume show`. `--force` removes the device without a flush.
-    E2406 "Cannot flush the device"
+    DEVICE_NOT_FLUSHED = 2406, STATE, "Cannot flush the device"
 
     /// The cause says what `blockd-map` is waiting for, which is usually blockd or a blocked volume. A new mapping is
     /// withdrawn. An unmap or a resize completes by itself as soon as it can.
-    E2407 "Device did not change in time"
+    DEVICE_TIMEOUT = 2407, FAILURE, "Device did not change in time"
 
     /// A persistent mapping is an enabled instance of the package's `blockd-map@.service`, with its options in
     /// `/etc/blockd/map`. It is not available for a development cluster or without systemd.
-    E2408 "Cannot change the persistent mapping"
+    MAPPING_NOT_SAVED = 2408, PRECONDITION, "Cannot change the persistent mapping"
 
     /// `volume map` does not change a device that exists, because programs may be using it. `volume map --list`
     /// shows its method and its mode. Unmap it first.
-    E2409 "Device exists with other options"
+    DEVICE_EXISTS = 2409, CONFLICT, "Device exists with other options"
 
     /// blockd needs read and write access to the device's `/dev/ublkcN`. Check that its unit has no
     /// `PrivateDevices=` or `DevicePolicy=`, or use another `--method`.
-    E2410 "blockd cannot serve the ublk device"
+    UBLK_FAILED = 2410, FAILURE, "blockd cannot serve the ublk device"
 
     /// A guest relies on its disk's serial number and access mode, so `volume attach` does not change them.
     /// Stop the guest, run `blockctl volume detach`, and attach the volume again.
-    E2411 "vhost-user socket exists with other options"
+    SOCKET_EXISTS = 2411, CONFLICT, "vhost-user socket exists with other options"
 
     /// Stop the guest, or remove the disk from it. With `--force`, blockd disconnects the hypervisor, which then
     /// keeps trying to reconnect. The guest continues if you attach the volume again and no other guest has
     /// used it meanwhile.
-    E2412 "vhost-user socket is in use"
+    SOCKET_IN_USE = 2412, STATE, "vhost-user socket is in use"
 
     /// The source of `volume import`, or the snapshot of `volume export`, could not be read. The cause has the
     /// message of the kernel, the NBD server or QEMU. Formats other than raw need `qemu-img` and `qemu-nbd`, which
     /// refuse an image that a running guest has open.
-    E2420 "Cannot read the image"
+    IMAGE_UNREADABLE = 2420, FAILURE, "Cannot read the image"
 
     /// The image has a backing file, an external data file or separate VMDK extents. A crafted image can name any
     /// file on this host in that way, and so leak it to the guest. If you trust the image, add
     /// `--allow-backing-files`. If the file is a guest's raw disk that only looks like an image, add
     /// `--source-format raw`.
-    E2421 "Image refers to other files"
+    IMAGE_HAS_REFERENCES = 2421, PRECONDITION, "Image refers to other files"
 
     /// `--size` must be at least the size of the source. For a pipe it must be the exact length of the image,
     /// because a shorter input could be a broken transfer.
-    E2422 "Image does not match the given size"
+    IMAGE_SIZE_MISMATCH = 2422, FAILURE, "Image does not match the given size"
 
     /// `volume export` writes to a new file or to redirected standard output. With `--overwrite`, it also replaces
     /// a regular file, or the contents of a block device that is large enough and not in use.
-    E2423 "Destination of the image cannot be used"
+    UNUSABLE_DESTINATION = 2423, CONFLICT, "Destination of the image cannot be used"
 
     /// Kubernetes has attached the volume to a host, and detaches it when its pods there have stopped. If that
     /// host is dead, give its node the taint `node.kubernetes.io/out-of-service`. If the Kubernetes cluster no
     /// longer exists, run `blockctl volume unpublish`.
-    E2500 "Volume is published"
+    PUBLISHED = 2500, STATE, "Volume is published"
 
     /// A Kubernetes host tried to open a volume that is not attached to it, typically after the host was
     /// given up and has come back. `blockctl volume show` names the host that has the volume.
-    E2501 "Volume is not published to the host"
+    NOT_PUBLISHED = 2501, STATE, "Volume is not published to the host"
 
     /// The host has mapped the volume again, or the volume was rolled back or has lost unflushed writes. The
     /// old device may have outdated data in its cache, so it cannot continue. Delete the pod.
-    E2502 "Device has lost its claim on the volume"
+    CLAIM_LOST = 2502, STATE, "Device has lost its claim on the volume"
 
     /// The URL of a webhook starts with `http://` or `https://` and a host name. Quote it if it contains characters
     /// that the shell interprets, or pass it on standard input with `blockctl webhook set -`.
-    E2600 "Invalid webhook URL"
+    INVALID_WEBHOOK = 2600, USAGE, "Invalid webhook URL"
 
     /// No webhook is set, or its server did not respond with a 2xx status within four seconds. The leader posts the
     /// message, so the host of every metad must be able to reach the server. Redirects are not followed, and an
     /// HTTPS server needs a certificate that those hosts trust.
-    E2601 "Webhook test failed"
+    WEBHOOK_FAILED = 2601, FAILURE, "Webhook test failed"
 
     /// A metad serves the dashboard once it belongs to a cluster, unless its `metad.toml` has `web_address = "off"`
     /// or another program uses the port. `blockctl cluster versions` shows metads that are too old to have one.
-    E2602 "Dashboard is not available"
+    NO_DASHBOARD = 2602, PRECONDITION, "Dashboard is not available"
 
     /// The HTTP API and the metrics pages need the header `Authorization: Bearer TOKEN`. Create a token with
     /// `blockctl token create`. A dashboard session also ends after a day, and when its metad restarts.
-    E2610 "Token is missing or invalid"
+    INVALID_API_TOKEN = 2610, PERMISSION, "Token is missing or invalid"
 
     /// The token's role does not include this route. `blockctl token list` shows the role of each token, and
     /// `docs/guides/roles.md` what each role may do.
-    E2611 "Token lacks the permission"
+    API_TOKEN_FORBIDDEN = 2611, PERMISSION, "Token lacks the permission"
 
     /// A change that is authenticated by the dashboard's cookie must come from the dashboard's own page. Programs
     /// must send a token in the `Authorization` header instead.
-    E2612 "Request from another origin"
+    CROSS_ORIGIN = 2612, PERMISSION, "Request from another origin"
 
     /// The path, the query or the JSON body of an HTTP request is invalid, has an unknown field or is too large.
     /// The cause names the problem. A body needs the header `Content-Type: application/json`.
-    E2613 "Malformed HTTP request"
+    MALFORMED_REQUEST = 2613, USAGE, "Malformed HTTP request"
 
     /// The HTTP API has no such path, or the path does not support the method. `/api/v1/openapi.json` lists the
     /// routes.
-    E2614 "Unknown HTTP route"
+    UNKNOWN_ROUTE = 2614, NOT_FOUND, "Unknown HTTP route"
 
     /// One metad serves at most 128 event streams, and each open dashboard uses one. Close some, or use another
     /// metad.
-    E2615 "Too many event streams"
+    TOO_MANY_STREAMS = 2615, FULL, "Too many event streams"
 
     /// A standby metad has no copy of the tokens. Without a leader, it accepts only those that it has seen before.
     /// Use the dashboard of a voter, or restore the quorum.
-    E2616 "Token cannot be checked"
+    API_TOKEN_UNCHECKED = 2616, UNREACHABLE, "Token cannot be checked"
 
     /// `blockctl doctor --bundle` writes only to a new file. Choose another name, or delete the old bundle.
-    E2640 "Support bundle already exists"
+    BUNDLE_EXISTS = 2640, CONFLICT, "Support bundle already exists"
 
     /// The message lists the properties that the object can have. Quotas belong to projects, and `max_volume_size`
     /// and `max_snapshots` to projects and classes. The guide "Projects, classes and labels" describes them all.
-    E2700 "Unknown property"
+    UNKNOWN_PROPERTY = 2700, USAGE, "Unknown property"
 
     /// The message gives the expected syntax. `none` lifts a limit, and `inherit` removes the property, so neither
     /// can be the name of a project or class.
-    E2701 "Invalid value for a property"
+    INVALID_PROPERTY = 2701, USAGE, "Invalid value for a property"
 
     /// A volume takes its pool, failure domain, zones and snapshot policy from its class or project only when it is
     /// created. Change them with `blockctl volume move`, `blockctl policy attach` and `blockctl policy detach`.
     /// To encrypt a volume, clone it with `--encrypt` and flatten the clone.
-    E2702 "Property cannot be changed with volume set"
+    FIXED_PROPERTY = 2702, USAGE, "Property cannot be changed with volume set"
 
     /// A project must have no volumes, and a class no volumes or projects, not even in the trash. A policy must not be
     /// the `snapshot_policy` of a class or project. The four preset classes cannot be deleted.
-    E2703 "Project, class or policy is in use"
+    DEFINITION_IN_USE = 2703, STATE, "Project, class or policy is in use"
 
     /// The volume's class or project sets `max_volume_size`. `blockctl volume get` shows the limit and its source.
-    E2704 "Volume would be too large"
+    VOLUME_TOO_LARGE = 2704, FULL, "Volume would be too large"
 
     /// The sizes of a project's volumes must not add up to more than its `quota`, however little of them is in use.
     /// `blockctl project show` gives both figures. Volumes in the trash do not count.
-    E2705 "Project's quota is exceeded"
+    PROJECT_QUOTA = 2705, FULL, "Project's quota is exceeded"
 
     /// The project sets `overcommit`. The sizes of all volumes in the pool, including those of other projects,
     /// multiplied by their copies, must not exceed that percentage of the pool's raw capacity.
-    E2706 "Pool would be overcommitted"
+    OVERCOMMITTED = 2706, FULL, "Pool would be overcommitted"
 
     /// The volume's class or project sets `max_snapshots`. Each attached policy counts with the number of snapshots
     /// that it retains in the long run, which `blockctl policy show` gives.
-    E2707 "Volume would have too many snapshots"
+    SNAPSHOT_LIMIT = 2707, FULL, "Volume would have too many snapshots"
 
     /// A cluster can have 1,000 projects and 1,000 classes.
-    E2708 "Too many projects or classes"
+    TOO_MANY_DEFINITIONS = 2708, FULL, "Too many projects or classes"
 
     /// The file for `blockctl apply` is not valid YAML, or has an unknown key or a malformed value. The message begins
     /// with the line. Nothing was changed. `blockctl config export` prints a valid file.
-    E2720 "Invalid configuration file"
+    INVALID_APPLY_FILE = 2720, USAGE, "Invalid configuration file"
 
     /// `blockctl apply` never shrinks a volume, and cannot change a policy or a volume's `encryption`, `chunk_size`,
     /// `write_through` or `fail_when_degraded`. Nothing was changed. Make the file agree with the cluster, or give
     /// the entry another name to create a new object.
-    E2721 "Difference cannot be applied in place"
+    NOT_APPLICABLE = 2721, STATE, "Difference cannot be applied in place"
 
     /// The file gives a volume another placement, or puts a drive with replicas into another pool. That copies data,
     /// so `blockctl apply` does it only with `--move`. Nothing was changed.
-    E2722 "Applying the file would move data"
+    APPLY_MOVES_DATA = 2722, PRECONDITION, "Applying the file would move data"
 
     /// A cluster has at most 256 named pools. Delete one that is no longer used.
-    E2730 "Too many pools"
+    TOO_MANY_POOLS = 2730, FULL, "Too many pools"
 
     /// A pool can be deleted only when it has no drives and no volumes, including those in the trash,
     /// and no class or project names it. The pool `default` always exists.
-    E2731 "Pool is in use"
+    POOL_IN_USE = 2731, STATE, "Pool is in use"
 
     /// `pool remove` takes only drives of the named pool. `blockctl drive list` shows each drive's pool.
-    E2732 "Drive is in another pool"
+    DRIVE_IN_OTHER_POOL = 2732, STATE, "Drive is in another pool"
 
     /// All drives are in named pools, so a volume cannot go to the default pool. Create it with
     /// `--set pool=NAME`, or give its class or project a pool.
-    E2733 "Volume needs a pool"
+    POOL_REQUIRED = 2733, PRECONDITION, "Volume needs a pool"
 
     /// Each copy needs its own node, or its own zone if the failure domain is the zone. Only drives of
     /// the volume's pool and its allowed zones count. Add drives to the pool, or use fewer copies.
-    E2734 "Too few failure domains in the pool"
+    TOO_FEW_DOMAINS = 2734, PRECONDITION, "Too few failure domains in the pool"
 
     /// Without these drives, a volume that has replicas on them could not keep all of its copies in its
     /// pool. Add other drives to that pool, or move the volume. To let volumes change pools together
     /// with their drives, use `--keep-data`.
-    E2735 "Drives are needed by their pool"
+    DRIVES_NEEDED = 2735, PRECONDITION, "Drives are needed by their pool"
 
     /// The replicas that would have to move do not fit below `full_percent` at their destination, beside
     /// the volumes that are already moving there. Nothing was changed. Free space there, or add drives.
-    E2736 "Not enough space in the pool"
+    POOL_FULL = 2736, FULL, "Not enough space in the pool"
 
     /// The failure domain is `node` or `zone`. The media type is `nvme`, `ssd` or `hdd`.
-    E2737 "Invalid failure domain or media type"
+    INVALID_PLACEMENT = 2737, USAGE, "Invalid failure domain or media type"
 
     /// A record does not match its hash, records are missing or out of order, or the log does not end at the expected
     /// head. The `cause` line names the first defect. An export also fails in this way once the cluster has newer
     /// records; verify it with the head that `audit export` has printed. See `docs/guides/audit.md`.
-    E2760 "Audit log fails verification"
+    AUDIT_LOG_DAMAGED = 2760, FAILURE, "Audit log fails verification"
 
     /// The cluster retains only its newest 50,000 audit records, so it cannot confirm an older one. Verify an old file
     /// with `--head`, or together with the files that continue it.
-    E2761 "Audit record is no longer retained"
+    AUDIT_RECORD_EXPIRED = 2761, PRECONDITION, "Audit record is no longer retained"
 
     /// metad wraps the key of each encrypted volume with a key from its key file or from Vault, and could not use
     /// that key. The `cause` line says why. If the cluster has never had an encrypted volume, run
     /// `blockctl key generate`. Otherwise restore the file from a copy, because a new key cannot replace it.
     /// `blockctl key status` checks all metads. See `docs/guides/encryption.md`.
-    E2800 "Wrapping key is unavailable"
+    KEY_UNAVAILABLE = 2800, PRECONDITION, "Wrapping key is unavailable"
 
     /// A new wrapping key is not used until every metad that responds has it, so that it cannot be lost with one
     /// host. Copy the key file to the named hosts. No restart is needed.
-    E2801 "Wrapping key is not on all metad hosts"
+    KEY_NOT_ON_ALL_METADS = 2801, PRECONDITION, "Wrapping key is not on all metad hosts"
 
     /// The file is not from `blockctl key export`, is truncated, or comes from a newer release. Neither the key
     /// file nor a backup of the metadata can be imported.
-    E2802 "Invalid export of keys"
+    INVALID_KEY_EXPORT = 2802, USAGE, "Invalid export of keys"
 
     /// A data key is needed by its volume, also in the trash, and by all clones that inherit blocks from that
     /// volume. Flatten or delete the clones, and erase the volume. That destroys the key.
-    E2803 "Key is in use"
+    KEY_IN_USE = 2803, STATE, "Key is in use"
 
     /// A class or project with `encryption=required` admits no unencrypted volume, and a clone of an encrypted
     /// volume is always encrypted. To convert a volume, clone it with `--encrypt`, flatten the clone, and delete
     /// the original.
-    E2804 "Volume must be encrypted"
+    ENCRYPTION_REQUIRED = 2804, PRECONDITION, "Volume must be encrypted"
 
     /// Another client or a backup daemon changed the same setting at the same moment. Nothing was changed. Repeat the
     /// command.
-    E2810 "Record has changed"
+    RECORD_CHANGED = 2810, CONFLICT, "Record has changed"
 
     /// A record has at most 256 KiB and one change at most 1 MiB. The `cause` line names the limit. Nothing was changed.
-    E2811 "Invalid record"
+    INVALID_RECORD = 2811, USAGE, "Invalid record"
 
     /// The volume's contents are absent or belong to a backup daemon, because it is a standby, is cold, or is being
     /// restored. The `cause` line says which, and what to do.
-    E2812 "Volume is on hold"
+    VOLUME_HELD = 2812, STATE, "Volume is on hold"
 
     /// `blockctl repository list` shows the cluster's repositories. If there are several, a command needs
     /// `--repository`. Only administrators can read a repository's key. See `docs/guides/backups.md`.
-    E2820 "Unknown backup repository"
+    UNKNOWN_REPOSITORY = 2820, NOT_FOUND, "Unknown backup repository"
 
     /// The URL is `s3://BUCKET/PREFIX` or an absolute path. A new repository needs an empty directory or prefix. A
     /// directory must be on a file system that every node has mounted at the same path.
-    E2821 "No usable repository at this location"
+    UNUSABLE_REPOSITORY = 2821, NOT_FOUND, "No usable repository at this location"
 
     /// The key or passphrase is not the one with which the repository was created. On a cluster that still uses the
     /// repository, `blockctl repository key NAME` prints it. Without the key, no backup can be read.
-    E2822 "Wrong repository key"
+    WRONG_REPOSITORY_KEY = 2822, PERMISSION, "Wrong repository key"
 
     /// The S3 server or the directory is unreachable or full, or refuses the credentials. Jobs retry a temporary
     /// failure several times, on different nodes. `blockctl repository set` replaces the credentials.
-    E2823 "Cannot access the repository"
+    REPOSITORY_UNAVAILABLE = 2823, FAILURE, "Cannot access the repository"
 
     /// A backup is named by its ID, by its volume for the newest one, or by `VOLUME@SNAPSHOT`. It may have expired.
     /// `blockctl backup list --refresh` shows what the repository holds now.
-    E2824 "Backup not found"
+    BACKUP_NOT_FOUND = 2824, NOT_FOUND, "Backup not found"
 
     /// An object in the repository is missing or fails authentication. `blockctl backup verify` names all affected
     /// backups. Restore another one, and back the volume up again, which replaces the damaged data that it still has.
-    E2825 "Backup is damaged"
+    BACKUP_DAMAGED = 2825, FAILURE, "Backup is damaged"
 
     /// A restore creates a new volume that is at least as large as the backup. That volume must not be deleted or
     /// attached before the restore has ended.
-    E2826 "Cannot restore into this volume"
+    UNUSABLE_RESTORE_TARGET = 2826, STATE, "Cannot restore into this volume"
 
     /// A standby, a cold volume or a running restore needs the backup, possibly on another cluster. Remove the standby,
     /// recall the volume, or wait for the restore.
-    E2827 "Backup is in use"
+    BACKUP_IN_USE = 2827, STATE, "Backup is in use"
 
     /// Only one cluster at a time adds backups under a volume's name. Another cluster was first, or has promoted its
     /// standby. If this cluster has replaced that one, use `blockctl backup create --take-over`.
-    E2828 "Another cluster owns the volume's backups"
+    NOT_BACKUP_OWNER = 2828, CONFLICT, "Another cluster owns the volume's backups"
 
     /// The backup daemon could not read the snapshot or write the volume through its node's NBD socket, or a file
     /// could not be written. Check `blockctl cluster status` and the free space.
-    E2829 "Backup or restore cannot transfer data"
+    TRANSFER_FAILED = 2829, FAILURE, "Backup or restore cannot transfer data"
 
     /// A hook is an executable in `/etc/blockd/hooks`, on every node. The file and the directory must belong to root,
     /// and must not be writable by other users.
-    E2830 "Hook is missing or unsafe"
+    UNUSABLE_HOOK = 2830, PRECONDITION, "Hook is missing or unsafe"
 
     /// A freeze hook, a thaw hook or a drill's command exited with an error or ran out of time. The `cause` line has
     /// the end of its output. If the thaw has failed, check that the application is not still frozen.
-    E2831 "Hook failed"
+    HOOK_FAILED = 2831, FAILURE, "Hook failed"
 
     /// The job was cancelled, or the daemons that ran it died again and again. Earlier backups are not affected.
-    E2832 "Backup job was interrupted"
+    TASK_INTERRUPTED = 2832, FAILURE, "Backup job was interrupted"
 
     /// `blockctl job list` shows the jobs. Those of the backup daemons are forgotten a week after their end, or
     /// earlier if a hundred later ones have ended.
-    E2833 "Backup job is unknown or has ended"
+    UNKNOWN_TASK = 2833, NOT_FOUND, "Backup job is unknown or has ended"
 
     /// `blockctl backup policy list` shows the backup policies. `backup policy create --replace` changes one.
-    E2834 "Backup policy is unknown or already exists"
+    UNKNOWN_BACKUP_POLICY = 2834, NOT_FOUND, "Backup policy is unknown or already exists"
 
     /// Backups, restores and drills are run by `blockd-backup`, which should run on every node. In a development
     /// cluster, `blockctl dev up --backup` starts it.
-    E2835 "No backup daemon is running"
+    NO_BACKUP_DAEMON = 2835, PRECONDITION, "No backup daemon is running"
 
     /// The name is taken, or the repository cannot be removed because a policy, a standby, a cold volume or a job
     /// needs it.
-    E2836 "Repository exists or is in use"
+    REPOSITORY_IN_USE = 2836, STATE, "Repository exists or is in use"
 
     /// The backup is intact, but the scratch volume did not return what was written to it. This points to a fault of
     /// the cluster or of a node's memory. Run `blockctl doctor`, and repeat the drill.
-    E2837 "Drill read back wrong data"
+    DRILL_MISMATCH = 2837, FAILURE, "Drill read back wrong data"
 
     /// `blockctl standby list` shows the standbys. A volume that was promoted is an ordinary volume.
-    E2850 "No such standby"
+    NOT_A_STANDBY = 2850, NOT_FOUND, "No such standby"
 
     /// A standby follows backups that another cluster owns. An existing volume can become one only if it is detached,
     /// has no other hold, and is encrypted if its backups are. Its contents have not been changed. See
     /// `docs/guides/disaster-recovery.md`.
-    E2851 "Volume cannot be a standby"
+    CANNOT_BE_STANDBY = 2851, STATE, "Volume cannot be a standby"
 
     /// The standby has never completed an update, or the snapshot of its latest one is gone. A volume is never
     /// released with half of an update. Run `blockctl standby sync` once the repository has a backup and is reachable.
-    E2852 "Standby has no complete update"
+    STANDBY_INCOMPLETE = 2852, STATE, "Standby has no complete update"
 
     /// The hot and the warm tier are two different pools, and the cold tier is a repository. A rule needs a condition,
     /// and one that archives or deletes needs an age. See `docs/guides/lifecycle.md`.
-    E2853 "Invalid tier or lifecycle rule"
+    INVALID_TIER_OR_RULE = 2853, USAGE, "Invalid tier or lifecycle rule"
 
     /// Set the tier up, or raise its maximum size, with `blockctl tier set`.
-    E2854 "Tier is full or not set up"
+    TIER_UNAVAILABLE = 2854, PRECONDITION, "Tier is full or not set up"
 
     /// A volume goes cold only while it is detached and unpublished, and has no clones, no protected snapshots and no
     /// other hold. Its data is intact.
-    E2855 "Volume cannot go cold"
+    CANNOT_GO_COLD = 2855, STATE, "Volume cannot go cold"
 
     /// Only a volume in the cold tier can be recalled. `blockctl tier list --volumes` shows the tiers.
-    E2856 "Volume is not cold"
+    NOT_COLD = 2856, STATE, "Volume is not cold"
 
     /// The repository lacks the pin that describes the volume's cold copy. If the metadata was restored from before a
     /// recall, the volume has its data, and `blockctl tier recall --abandon` releases it. Otherwise restore its
     /// backups with `blockctl backup restore`. See `docs/guides/lifecycle.md`.
-    E2857 "Cold copy is missing"
+    COLD_COPY_MISSING = 2857, NOT_FOUND, "Cold copy is missing"
 
     /// A volume can be replaced only while it is detached and not on hold; `--as` restores into another volume. The
     /// command never destroys the previous contents, so you can repeat it with another snapshot or backup.
-    E2858 "Volume was not recovered"
+    NOT_RECOVERED = 2858, STATE, "Volume was not recovered"
 
     /// A cache has at least 1 MiB, or 0 to turn it off. An entry lives for at least a second, read-ahead is at most
     /// 16 MiB, and there are at most 16 Redis servers, each written as `HOST:PORT`. See `docs/guides/cache.md`.
-    E2880 "Invalid cache settings"
+    INVALID_CACHE_SETTINGS = 2880, USAGE, "Invalid cache settings"
 
     /// A drive can have several slices once all daemons support them, which is from feature level 3 on. The node must
     /// also have reached metad since it started. `blockctl cluster versions` shows the level.
-    E2910 "Slices are not available yet"
+    SLICES_UNAVAILABLE = 2910, PRECONDITION, "Slices are not available yet"
 
     /// Each slice needs at least 256 MiB. Use a lower number with `--slices`. The drive was not changed.
-    E2911 "Drive is too small for its slices"
+    TOO_MANY_SLICES = 2911, PRECONDITION, "Drive is too small for its slices"
 
     /// blockd mounts a drive only if all its slices are in their places. Either the path names only a part of the
     /// drive, or the drive was partly overwritten and must be replaced. `blockd salvage` still reads its intact slices.
-    E2912 "Slice is missing or misplaced"
+    SLICE_MISSING = 2912, PRECONDITION, "Slice is missing or misplaced"
 
     /// `blockctl bench` fills its scratch volume completely, and must leave space for the guests. Use a smaller `--size`.
-    E2940 "Too little space for the benchmark"
+    BENCH_NO_SPACE = 2940, FULL, "Too little space for the benchmark"
 
     /// A request to the scratch volume failed or took over a minute. `blockctl doctor` looks for the cause.
-    E2941 "Benchmark failed"
-};
+    BENCH_FAILED = 2941, FAILURE, "Benchmark failed"
+}
