@@ -21,26 +21,24 @@ pub const KEY_FILE: &str = "key.pem";
 const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Certificates {
-    /// Returns the public parts of `credential`.
-    #[must_use]
-    pub fn of(credential: &Credential) -> Certificates {
-        let authorities = credential.authorities().iter().map(|c| c.der().to_vec()).collect();
-        Certificates { certificate: credential.certificate().der().to_vec(), authorities }
-    }
+/// Returns the public parts of `credential`.
+#[must_use]
+pub fn certificates_of(credential: &Credential) -> Certificates {
+    let authorities = credential.authorities().iter().map(|c| c.der().to_vec()).collect();
+    Certificates { certificate: credential.certificate().der().to_vec(), authorities }
+}
 
-    /// Combines the certificates with their key.
-    ///
-    /// # Errors
-    /// Fails if a certificate is invalid or is for another key.
-    pub fn with_key(&self, key: Key) -> Result<Credential, pki::Error> {
-        let authorities = self.authorities.iter().map(|der| Certificate::from_der(der));
-        Credential::new(
-            key,
-            Certificate::from_der(&self.certificate)?,
-            authorities.collect::<Result<_, _>>()?,
-        )
-    }
+/// Combines the certificates with their key.
+///
+/// # Errors
+/// Fails if a certificate is invalid or is for another key.
+pub fn credential(certificates: &Certificates, key: Key) -> Result<Credential, pki::Error> {
+    let authorities = certificates.authorities.iter().map(|der| Certificate::from_der(der));
+    Credential::new(
+        key,
+        Certificate::from_der(&certificates.certificate)?,
+        authorities.collect::<Result<_, _>>()?,
+    )
 }
 
 /// Exchanges `token` for a credential with `key`, and also returns the members of the Raft group. The secret
@@ -66,7 +64,7 @@ pub async fn enroll(
         let status = match call.await.unwrap_or_else(|_| Err(Status::unavailable("no response"))) {
             Ok(response) => {
                 let response = response.into_inner();
-                let credential = response.certificates.unwrap_or_default().with_key(key.clone());
+                let credential = credential(&response.certificates.unwrap_or_default(), key.clone());
                 return Ok((credential.map_err(|e| Status::internal(e.to_string()))?, response.members));
             }
             Err(status) => status,

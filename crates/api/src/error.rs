@@ -12,30 +12,6 @@ const MESSAGE_MAX: usize = 1000;
 const CAUSE_MAX: usize = 4000;
 const FIX_MAX: usize = 2000;
 
-impl ErrorDetail {
-    /// Returns the kind of error.
-    #[must_use]
-    pub fn error_code(&self) -> ErrorCode {
-        ErrorCode::received(self.code)
-    }
-}
-
-impl From<Failure> for ErrorDetail {
-    fn from(Failure { code, exit, message, cause, fix }: Failure) -> ErrorDetail {
-        ErrorDetail { code: code.number(), message, cause, fix, leader: None, exit_code: exit.into() }
-    }
-}
-
-impl From<ErrorDetail> for Failure {
-    fn from(detail: ErrorDetail) -> Failure {
-        let exit = u8::try_from(detail.exit_code).ok().filter(|exit| *exit != 0).unwrap_or(exit::FAILURE);
-        // An older metad responds to an unknown call without a message.
-        let message =
-            if detail.message.is_empty() { "metad does not support the request" } else { &detail.message };
-        Failure::new(detail.error_code(), message).with_exit(exit).cause(detail.cause).fix(detail.fix)
-    }
-}
-
 /// Builds the status of a refused request.
 ///
 /// It is never `UNAVAILABLE`, because a client would then repeat the request at another metad.

@@ -1,40 +1,25 @@
-//! The gRPC API of the control plane: code generated from `proto/blockd/*.proto`, and the shared error
-//! format.
-//!
-//! Start with the `.proto` files, which document every call:
-//!
-//! | File | Caller and server | Purpose |
-//! | --- | --- | --- |
-//! | `cluster.proto` | blockctl to metad | Cluster, node, drive, volume and snapshot management |
-//! | `catalog.proto` | blockctl to metad | The messages for projects, classes and properties |
-//! | `provisioning.proto` | The CSI driver to metad | The messages that publish and retire volumes |
-//! | `access.proto` | blockctl and daemons to metad | Creating or joining a cluster, and renewing certificates |
-//! | `admin.proto` | blockctl to blockd | Status, drives and shutdown of one node |
-//! | `devices.proto` | blockctl and blockd-map to blockd | vhost-user-blk sockets and kernel block devices |
-//! | `node.proto` | blockd to metad | Registration, and `proto::control` messages as opaque bytes |
-//! | `telemetry.proto` | blockd to metad | Measurements and examinations, see [`telemetry`] |
-//! | `audit.proto` | blockctl and daemons to metad | The records of the audit log, see [`audit`](mod@crate::audit) |
-//! | `raft.proto` | metad to metad | openraft's messages as opaque bytes |
-//! | `error.proto` | all | Structured errors, see [`error`] |
+//! The gRPC clients and servers of the control plane. The crate [`schema`] defines their calls and messages.
 //!
 //! [`tls`] connects to metad, [`enroll`] obtains a certificate, and [`listener`] protects a server from hostile
 //! connections. [`https`] and [`tokens`] are the server and the authentication of the dashboard and the metrics pages.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
-pub mod audit;
+pub mod codec;
 pub mod dry_run;
 pub mod enroll;
 pub mod error;
 pub mod https;
 pub mod listener;
-pub mod telemetry;
 pub mod tls;
 pub mod tokens;
+
+pub use schema::{audit, telemetry};
 
 /// Generated messages, clients and servers of the `blockd.v1` package.
 #[allow(missing_docs, clippy::all, clippy::pedantic, clippy::restriction, reason = "generated code")]
 pub mod v1 {
+    pub use schema::v1::*;
     include!("../generated/blockd.v1.rs");
 }
 

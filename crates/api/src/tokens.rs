@@ -19,20 +19,6 @@ pub const CALLER_HEADER: &str = "blockd-token";
 /// local socket and from other metads.
 pub const ADDRESS_HEADER: &str = "blockd-client-address";
 
-impl ApiToken {
-    /// Returns the token's rights, or `None` if its role is from a later release.
-    #[must_use]
-    pub fn rights(&self) -> Option<tenancy::roles::Rights> {
-        self.role.parse().ok()
-    }
-
-    /// Returns whether [`tenancy::roles::table`] allows `action` to the token.
-    #[must_use]
-    pub fn may(&self, action: &str) -> bool {
-        self.rights().is_some_and(|rights| rights.allow(action))
-    }
-}
-
 /// How long to wait for the leader if the token has been valid before.
 const KNOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for the leader otherwise, including the wait for other unknown tokens.

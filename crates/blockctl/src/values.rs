@@ -6,7 +6,7 @@
 use crate::error::{ErrorCode, Failure};
 use api::v1;
 use proto::text::{parse_date, parse_duration};
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -33,8 +33,8 @@ pub fn key_value(text: &str) -> Result<(String, String), String> {
 }
 
 /// Collects the pairs of [`key_value`] as properties, in whose keys `-` stands for `_`. Each key may occur once.
-pub fn unique_keys(pairs: &[(String, String)]) -> Result<HashMap<String, String>, Failure> {
-    let mut properties = HashMap::new();
+pub fn unique_keys(pairs: &[(String, String)]) -> Result<BTreeMap<String, String>, Failure> {
+    let mut properties = BTreeMap::new();
     for (key, value) in pairs {
         if properties.insert(key.replace('-', "_"), value.clone()).is_some() {
             let message = format!("{key}={value} repeats an earlier key");

@@ -6,7 +6,8 @@
 use crate::context::Context;
 use crate::error::{Failure, Result, exit};
 use crate::output::{Format, Output, now_ms, time_of_day};
-use client::control::Control;
+use client::control::{Control, Rpc, RpcResult};
+use client::follow::Follower;
 use crossterm::cursor::MoveTo;
 use crossterm::terminal::{Clear, ClearType};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -16,6 +17,8 @@ use std::time::Duration;
 
 /// The pause between two requests.
 pub const INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between two messages of a stream. The leader sets the pace, so this only limits the rate of retries.
+pub const STREAM_PAUSE: Duration = Duration::from_millis(50);
 /// How long a request goes without a leader before the watch reports that. It allows for one unresponsive metad.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
@@ -29,7 +32,7 @@ pub async fn show(
     context: &Context,
     watch: bool,
     interval: Duration,
-    fetch: impl AsyncFn(&Control) -> Result<Output>,
+    mut fetch: impl AsyncFnMut(&Control) -> Result<Output>,
 ) -> Result<Output> {
     let control = context.control()?;
     if !watch {
@@ -55,6 +58,27 @@ pub async fn show(
     }
 }
 
+/// Returns the output that `format` makes of the response of `read`. With `watch`, it instead shows the output for each
+/// message of `stream`.
+pub async fn follow<R: Copy, T: Default>(
+    context: &Context,
+    watch: bool,
+    stream: impl AsyncFn(&mut Rpc, R) -> RpcResult<tonic::Streaming<T>>,
+    read: impl AsyncFn(&mut Rpc, R) -> RpcResult<T>,
+    request: R,
+    format: impl AsyncFn(&Control, T) -> Result<Output>,
+) -> Result<Output> {
+    let mut follower = Follower::default();
+    let fetch = async |control: &Control| {
+        let message = match watch {
+            true => follower.skip_backlog().next(control, request, &stream, &read).await?,
+            false => control.call(request, &read).await?,
+        };
+        format(control, message).await
+    };
+    show(context, watch, STREAM_PAUSE, fetch).await
+}
+
 /// Text contains ages, which change even if nothing happens, and JSON contains details that the text omits.
 fn has_changed(before: &Output, after: &Output, format: Format) -> bool {
     // The action of a health check may contain a countdown.
@@ -62,6 +86,8 @@ fn has_changed(before: &Output, after: &Output, format: Format) -> bool {
         let mut json = output.json.clone();
         let checks = json.get_mut("checks").and_then(Value::as_array_mut).into_iter().flatten();
         checks.for_each(|check| check["action"] = Value::Null);
+        // The leader's clock and log advance all the time, so only its identity counts.
+        json.insert("metad".into(), json.get("metad").map(|metad| metad["leader"].clone()).into());
         json
     };
     facts(before) != facts(after) && (format != Format::Table || before.text != after.text)
@@ -126,7 +152,7 @@ impl Stream {
 }
 
 /// Shows each result in place of the previous one.
-async fn redraw(interval: Duration, fetch: impl AsyncFn() -> Result<Output>) -> Result<Output> {
+async fn redraw(interval: Duration, mut fetch: impl AsyncFnMut() -> Result<Output>) -> Result<Output> {
     let mut is_first = true;
     loop {
         let text = match fetch().await {

@@ -34,10 +34,10 @@ pub async fn run(metad_socket: &str, nbd_socket: &str) -> Result<(), Box<dyn Err
 
     // The restored volume has the old data, a larger size and a higher limit.
     let restored = Volume::new("restored").with_size(2 * GIB).with_iops(5000);
-    let restored = cluster.restore_volume(&snapshot.name, restored).await?;
+    let restored = cluster.restore_volume(&snapshot.full_name, restored).await?;
     let mut disk = Client::connect(&Uri::unix(nbd_socket, &restored.name), Settings::default())?;
     assert_eq!((disk.size(), disk.read(0, 4096)?), (2 * GIB, vec![1; 4096]));
     disk.disconnect();
-    println!("Restored {} into volume {}", snapshot.name, restored.name);
+    println!("Restored {} into volume {}", snapshot.full_name, restored.name);
     Ok(())
 }

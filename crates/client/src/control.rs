@@ -19,13 +19,16 @@ use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::local_service_client::LocalServiceClient;
 use pki::Tls;
 use proto::ErrorCode;
+use schema::calls::Call;
+use schema::reflect::DynamicMessage;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
+use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Response, Status};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 /// A timeout for [`Control::new`] that leaves ample time for a leader election.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -233,20 +236,55 @@ impl Control {
         // This function is compiled once for each kind of request, so the decisions are in the two below.
         let mut attempts = Attempts::new();
         loop {
-            let (address, mut rpc, timeout) = self.prepare_attempt(&mut attempts).await?;
-            match attempt(&address, timeout, method(&mut rpc, request.clone())).await {
+            let (address, channel, timeout) = self.prepare_attempt(&mut attempts).await?;
+            match attempt(&address, timeout, method(&mut rpc(channel), request.clone())).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => self.handle_failure(&mut attempts, &address, failure).await?,
             }
         }
     }
 
-    /// Returns the address, the client and the timeout of the next attempt, or fails if the call should give up.
+    /// Like [`Control::call`], for a call that is chosen at run time. The stream of a unary call has one message.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Control::call`].
+    pub async fn call_dynamic(
+        &self,
+        call: &'static Call,
+        request: Request<DynamicMessage>,
+    ) -> Result<Streaming<DynamicMessage>, ControlError> {
+        let mut attempts = Attempts::new();
+        loop {
+            let (address, channel, timeout) = self.prepare_attempt(&mut attempts).await?;
+            let copy = Request::from_parts(
+                request.metadata().clone(),
+                Default::default(),
+                request.get_ref().clone(),
+            );
+            let response = async {
+                let mut grpc = tonic::client::Grpc::new(channel).max_decoding_message_size(api::MESSAGE_MAX);
+                grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
+                grpc.server_streaming(
+                    copy,
+                    PathAndQuery::from_static(&call.path),
+                    api::codec::Codec::of(call),
+                )
+                .await
+            };
+            match attempt(&address, timeout, response).await {
+                Ok(messages) => return Ok(messages),
+                Err(failure) => self.handle_failure(&mut attempts, &address, failure).await?,
+            }
+        }
+    }
+
+    /// Returns the address, the connection and the timeout of the next attempt, or fails if the call should give up.
     async fn prepare_attempt(
         &self,
         attempts: &mut Attempts,
-    ) -> Result<(String, Rpc, Duration), ControlError> {
-        let (address, rpc) = self.presumed_leader()?;
+    ) -> Result<(String, Channel, Duration), ControlError> {
+        let (address, channel) = self.presumed_leader()?;
         let limit = if attempts.reached_metad { Duration::MAX } else { UNREACHABLE_TIMEOUT };
         let remaining = self.timeout.min(limit).saturating_sub(attempts.start.elapsed());
         if remaining.is_zero() || Instant::now() >= attempts.survey_at {
@@ -264,7 +302,7 @@ impl Control {
                 });
             }
         }
-        Ok((address, rpc, self.attempt_timeout.min(remaining)))
+        Ok((address, channel, self.attempt_timeout.min(remaining)))
     }
 
     /// Fails if the metad at `address` has refused the request. Otherwise waits until the next attempt is due.
@@ -296,8 +334,8 @@ impl Control {
         self.directory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the address of the metad to try next, and a client for it.
-    fn presumed_leader(&self) -> Result<(String, Rpc), ControlError> {
+    /// Returns the address of the metad to try next, and the connection to it.
+    fn presumed_leader(&self) -> Result<(String, Channel), ControlError> {
         let mut directory = self.directory();
         let Some(address) = directory.endpoints.get(directory.current).cloned() else {
             let cause = "no address was given".into();
@@ -307,7 +345,7 @@ impl Control {
             directory.channels.insert(address.clone(), channel(&address, self.tls.as_ref())?);
         }
         let channel = directory.channels[&address].clone();
-        Ok((address, rpc(channel)))
+        Ok((address, channel))
     }
 
     /// Moves on after an attempt at `failed`: to the `leader` that it named, or else to the next metad.
@@ -442,14 +480,17 @@ fn classify(status: &Status) -> Failure {
         // A status without details comes from the transport or from an incompatible server.
         None => match status.code() {
             Code::Unavailable => Failure::Unreachable(root_cause(status)),
-            Code::InvalidArgument | Code::Unimplemented | Code::FailedPrecondition | Code::NotFound => {
-                Failure::Refused(Box::new(
-                    proto::error::Failure::new(ErrorCode::UNSUPPORTED_REQUEST, message)
-                        .cause(format!("metad returned the gRPC status {:?}", status.code()))
-                        .fix("use a client of the same version as metad")
-                        .into(),
-                ))
+            Code::InvalidArgument => {
+                let failure =
+                    proto::error::Failure::new(ErrorCode::MALFORMED_REQUEST, "the request is malformed");
+                Failure::Refused(Box::new(failure.cause(message).fix("correct the request").into()))
             }
+            Code::Unimplemented | Code::FailedPrecondition | Code::NotFound => Failure::Refused(Box::new(
+                proto::error::Failure::new(ErrorCode::UNSUPPORTED_REQUEST, message)
+                    .cause(format!("metad returned the gRPC status {:?}", status.code()))
+                    .fix("use a client of the same version as metad")
+                    .into(),
+            )),
             _ => Failure::OutcomeUnknown(message),
         },
     }

@@ -27,6 +27,7 @@ mod cluster;
 pub mod control;
 pub mod discovery;
 mod failure;
+pub mod follow;
 pub mod memory_server;
 pub mod nbd_client;
 mod nbd_tls;
@@ -39,8 +40,7 @@ pub mod uri;
 pub use api::v1;
 pub use backup;
 pub use cluster::{
-    Class, Cluster, Definition, Destination, Error, Event, FailureDomain, JobId, Project, Property, Result,
-    Snapshot, Volume, VolumeInfo, VolumeMetrics, Watch,
+    Class, Cluster, Destination, Error, FailureDomain, JobId, Project, Result, Volume, VolumeMetrics, Watch,
 };
 
 /// The bytes in a megabyte, the usual unit of throughput.

@@ -232,7 +232,7 @@ fn snapshot_step(
     now_ms: u64,
 ) -> Option<Step> {
     let name = snapshot.name.as_ref()?.snapshot.clone();
-    let labels = snapshot.labels.iter().map(|label| (label.key.clone(), label.value.clone())).collect();
+    let labels = snapshot.labels.clone();
     let object = v1::VolumeSummary { name: format!("{}@{name}", volume.name), labels, ..Default::default() };
     // Snapshot policies and backup policies have their own retention.
     if !snapshot.sealed || !snapshot.policy.is_empty() || object.labels.contains_key(labels::MANAGED) {

@@ -1,6 +1,6 @@
 //! The task that owns and drives `meta`'s two state machines.
 //!
-//! `MetaState` is the replicated state, and `meta::Service` is the leader's logic. One task owns both, so
+//! `MetaState` is the replicated state, and `leader::Service` is the leader's logic. One task owns both, so
 //! they need no locks. It applies committed entries to the state, passes requests to the service, and
 //! executes the service's effects. Other tasks reach it through a [`Driver`] handle.
 //!
@@ -13,10 +13,8 @@ use crate::audit::Recorder;
 use crate::raft::network::ClusterCell;
 use crate::raft::state_machine::{Committed, MachineCall, to_index};
 use crate::raft::types::{EncodedCommand, Raft, Reply};
-use meta::{
-    AdminRefusal, AdminRequest, AdminResponse, Command, KeyChange, MetaState, Proposal, Response, Service,
-    ServiceEffect, ServiceEvent, Table, Token,
-};
+use leader::{AdminRequest, Proposal, Service, ServiceEffect, ServiceEvent, Token};
+use meta::{AdminRefusal, AdminResponse, Command, KeyChange, MetaState, Response, Table};
 use proto::control::{MetaRequest, MetaResponse, SessionKind, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Time};
 use std::collections::BTreeMap;
@@ -37,13 +35,13 @@ type Read = Box<dyn FnOnce(&MetaState) + Send>;
 pub enum DriverCall {
     Node {
         /// Set if the request belongs into the audit log.
-        caller: Option<meta::Caller>,
+        caller: Option<leader::Caller>,
         from: NodeId,
         request: MetaRequest,
         done: oneshot::Sender<MetaResponse>,
     },
     Admin {
-        caller: Option<meta::Caller>,
+        caller: Option<leader::Caller>,
         dry_run: Option<RequestId>,
         id: Option<RequestId>,
         request: AdminRequest,

@@ -7,7 +7,7 @@
 //!
 //! 1. `access` checks the client's certificate. A gRPC service in `rpc` then checks that this metad is the leader
 //!    and converts the request.
-//! 2. The task in `driver` passes it to `meta::Service`, which responds directly or proposes a command.
+//! 2. The task in `driver` passes it to `leader::Service`, which responds directly or proposes a command.
 //! 3. [`raft`] replicates the command. Once it is committed, the driver applies it to `meta::MetaState`, and
 //!    the changed rows are written to the database.
 //!

@@ -2,8 +2,7 @@
 
 use crate::rpc::members::Members;
 use api::v1;
-use meta::AdminRequest;
-use meta::view::{DaemonView, VersionsView};
+use leader::AdminRequest;
 use proto::compat::{Build, SUPPORTED};
 use std::time::{Duration, Instant};
 
@@ -47,25 +46,5 @@ pub async fn run(members: Members) {
         // One more survey follows a raise.
         idle = if could_rise { 0 } else { (idle + 1) % IDLE_INTERVALS };
         tokio::time::sleep(INTERVAL).await;
-    }
-}
-
-pub fn convert(view: VersionsView) -> v1::Versions {
-    let daemon = |DaemonView { kind, name, up, build }| {
-        let Build { version, levels } = build.unwrap_or_else(|| Build::reported("", 0, 0));
-        v1::DaemonVersion {
-            kind,
-            name,
-            up,
-            version,
-            level_min: levels.min.0.into(),
-            level_max: levels.max.0.into(),
-        }
-    };
-    v1::Versions {
-        level: view.level.0.into(),
-        hold: view.hold,
-        supported: view.supported.0.into(),
-        daemons: view.daemons.into_iter().map(daemon).collect(),
     }
 }

@@ -56,7 +56,7 @@ async fn find_leader(cluster: &DevCluster) -> Result<Daemon> {
         for metad in Daemon::metads() {
             if Process::find(cluster, metad)?.is_some_and(|process| process.state() == ProcessState::Running)
                 && let Some((_, status)) = probe_metad(cluster, metad).await
-                && status.role == "leader"
+                && status.role() == v1::MetadRole::Leader
             {
                 newest = newest.max(Some((status.term, metad)));
             }
@@ -240,7 +240,9 @@ pub(super) async fn wait_for_nodes(
         drives.retain(|drive| drive.node == node.number);
         let is_up = nodes.iter().any(|listed| listed.id == node.number && listed.up)
             && !drives.is_empty()
-            && drives.iter().all(|drive| drive.state == "up" || drive.state == "draining");
+            && drives.iter().all(|drive| {
+                drive.state() == v1::DriveState::Up || drive.state() == v1::DriveState::Draining
+            });
         Ok(if is_up { Ok(()) } else { Err("metad does not report it as up".into()) })
     };
     wait_for_each(cluster, spawned, Role::Blockd, probe).await.map(drop)

@@ -339,7 +339,8 @@ pub async fn apply(
 
 /// Gives the session time to close cleanly. If it does not, the next change of the hold ends it.
 pub(crate) async fn wait_until_detached(daemon: &Daemon, volume: &str) -> Result<()> {
-    let request = v1::WaitVolumeRequest { name: volume.into(), state: "detached".into(), timeout_ms: 1000 };
+    let request =
+        v1::WaitVolumeRequest { name: volume.into(), state: v1::WaitFor::Detached.into(), timeout_ms: 1000 };
     let start = Instant::now();
     while !daemon.control.call(request.clone(), Rpc::wait_volume).await?.reached
         && start.elapsed() < DETACH_TIMEOUT

@@ -8,7 +8,7 @@ use client::records::Commit;
 use proto::ErrorCode;
 use proto::exit;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// The timeout of requests that wait for a seal or for a new volume's replicas.
@@ -60,11 +60,11 @@ pub fn names(snapshot: &v1::Snapshot) -> (&str, &str) {
 /// Returns the value of a snapshot's label.
 #[must_use]
 pub fn label<'a>(snapshot: &'a v1::Snapshot, key: &str) -> Option<&'a str> {
-    snapshot.labels.iter().find(|label| label.key == key).map(|label| label.value.as_str())
+    snapshot.labels.get(key).map(String::as_str)
 }
 
-fn to_labels(labels: &[(&str, &str)]) -> Vec<v1::Label> {
-    labels.iter().map(|(key, value)| v1::Label { key: (*key).into(), value: (*value).into() }).collect()
+fn to_labels(labels: &[(&str, &str)]) -> BTreeMap<String, String> {
+    labels.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect()
 }
 
 /// Snapshots `volumes` at the same instant. A held volume needs the label [`labels::HELD`].
@@ -265,7 +265,8 @@ pub fn omitted_properties(job: &Job) -> Vec<String> {
 
 /// Waits until all replicas of a volume exist, and a change of its size is complete.
 pub async fn wait_until_ready(daemon: &Daemon, name: &str) -> Result<()> {
-    let request = v1::WaitVolumeRequest { name: name.into(), state: "ready".into(), timeout_ms: 1000 };
+    let request =
+        v1::WaitVolumeRequest { name: name.into(), state: v1::WaitFor::Ready.into(), timeout_ms: 1000 };
     let start = Instant::now();
     while !daemon.control.call(request.clone(), Rpc::wait_volume).await?.reached {
         if start.elapsed() > SLOW_TIMEOUT {
@@ -319,7 +320,7 @@ async fn create(job: &Job, new: &NewVolume<'_>) -> Result<u64> {
     let request = |properties: &BTreeMap<String, String>| {
         let has_own_copies = properties.contains_key("copies") && !overrides.contains_key("copies");
         let encryption = spec.encrypted.then(|| ("encryption".to_owned(), "on".to_owned()));
-        let properties: HashMap<_, _> =
+        let properties: BTreeMap<_, _> =
             properties.clone().into_iter().chain(encryption).chain(overrides.clone()).collect();
         let labels = [(labels::CREATED_BY.to_owned(), job.tag())].into();
         v1::CreateVolumeRequest {

@@ -62,8 +62,10 @@ pub fn location_of(drive: &v1::Drive) -> String {
 }
 
 fn by_name(definitions: Vec<v1::Definition>) -> BTreeMap<String, Values> {
-    let definitions = definitions.into_iter().map(client::Definition::from);
-    definitions.map(|definition| (definition.name, definition.properties)).collect()
+    let values = |properties: Vec<v1::Setting>| {
+        properties.into_iter().map(|property| (property.key, property.value)).collect()
+    };
+    definitions.into_iter().map(|definition| (definition.name, values(definition.properties))).collect()
 }
 
 impl State {

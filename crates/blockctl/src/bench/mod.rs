@@ -201,8 +201,9 @@ impl Scratch {
     /// Deletes the volume once the I/O thread has closed it, or by force if a request hangs.
     fn delete(&self) -> Result<()> {
         self.runtime.block_on(async {
-            let detached =
-                volume::wait_for(&self.control, &self.name, "detached", DETACH_TIMEOUT).await.is_ok();
+            let detached = volume::wait_for(&self.control, &self.name, v1::WaitFor::Detached, DETACH_TIMEOUT)
+                .await
+                .is_ok();
             let request = v1::DeleteVolumeRequest {
                 name: self.name.clone(),
                 force: if detached { String::new() } else { "its benchmark has ended".into() },
@@ -271,7 +272,7 @@ mod tests {
 
     #[test]
     fn a_volume_that_would_fill_a_drive_is_refused() {
-        let shares = vec![v1::DriveShare { node: 1, drive: 7, chunks: 2 }];
+        let shares = vec![v1::DriveShare { node: 1, drive: 7, chunks: 2, ..Default::default() }];
         let volume = v1::Volume { size: 300 << 20, chunk_bytes: 100 << 20, shares, ..Default::default() };
         let check = |used_mib: u64| {
             let drive = v1::Drive { id: 7, capacity: 1000 << 20, used: used_mib << 20, ..Default::default() };

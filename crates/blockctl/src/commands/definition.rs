@@ -7,6 +7,7 @@ use crate::values;
 use api::v1::{self, WriteMode};
 use client::control::{Rpc, request_id};
 use proto::text::format_size;
+use schema::json;
 use serde_json::{Value, json};
 
 #[derive(clap::Subcommand, Debug)]
@@ -131,11 +132,10 @@ impl Kind {
     /// Returns all projects or all classes.
     pub async fn fetch(self, context: &Context) -> Result<Vec<v1::Definition>> {
         let (control, request) = (context.control()?, v1::ListDefinitionsRequest {});
-        let all = match self {
-            Kind::Project => control.call(request, Rpc::list_projects).await?,
-            Kind::Class => control.call(request, Rpc::list_classes).await?,
-        };
-        Ok(all.definitions)
+        Ok(match self {
+            Kind::Project => control.call(request, Rpc::list_projects).await?.definitions,
+            Kind::Class => control.call(request, Rpc::list_classes).await?.definitions,
+        })
     }
 
     async fn write(
@@ -183,7 +183,7 @@ impl Kind {
             [row.name.clone(), row.volumes.to_string(), format_size(row.provisioned), properties.join(" ")]
         });
         let key = if self == Kind::Project { "projects" } else { "classes" };
-        let json = json!({key: Value::from_iter(all.iter().map(|row| self.to_json(row)))});
+        let json = json!({key: Value::from_iter(all.iter().map(json::of))});
         let text = table(&["NAME", "VOLUMES", "PROVISIONED", "PROPERTIES"], rows);
         Ok(Output::new(&format!("{}.list/1", self.noun()), json, text))
     }
@@ -207,17 +207,6 @@ impl Kind {
             ),
             ("Properties", properties.join("\n")),
         ]);
-        Ok(Output::new(&format!("{}.show/1", self.noun()), self.to_json(&row), text))
-    }
-
-    fn to_json(self, row: &v1::Definition) -> Value {
-        let properties = Value::from_iter(row.properties.iter().map(|p| (p.key.clone(), p.value.clone())));
-        let mut json = json!({
-            "name": row.name, "volumes": row.volumes, "provisioned_bytes": row.provisioned, "properties": properties,
-        });
-        if self == Kind::Class {
-            json["preset"] = row.preset.into();
-        }
-        json
+        Ok(Output::new(&format!("{}.show/1", self.noun()), json::of(&row), text))
     }
 }

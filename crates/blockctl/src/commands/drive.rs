@@ -11,6 +11,7 @@ use api::v1::blockd_admin_client::BlockdAdminClient;
 use client::control::{Rpc, request_id};
 use proto::limits::SLICES_MAX;
 use proto::text::format_size;
+use schema::json;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 
@@ -73,7 +74,7 @@ impl Command {
                 let request =
                     v1::DrainDriveRequest { drive: id, drain: !drain.undo, request_id: request_id() };
                 let target = format!("drive {}", drive_id(id));
-                drain.run(context, "drive.drain/1", &target, request, Rpc::drain_drive).await
+                drain.run(context, "drive.drain/2", &target, request, Rpc::drain_drive).await
             }
             Command::Lost { drive } => {
                 // The ID is not looked up, because a restored metad may have no record of the drive.
@@ -230,14 +231,14 @@ pub(super) async fn find(context: &Context, query: &str) -> Result<v1::Drive> {
 }
 
 fn format_list(drives: &[v1::Drive]) -> Output {
-    let has_pools = drives.iter().any(|drive| !drive.pool.is_empty());
+    let has_pools = drives.iter().any(|drive| drive.pool != pool::DEFAULT_POOL);
     let rows = drives.iter().map(|drive| {
         let pool = [drive.pool.clone(), drive.media.clone()].into_iter().filter(|_| has_pools);
         [
             drive_id(drive.id),
             drive.node_name.clone(),
             drive.path.clone(),
-            drive.state.clone(),
+            drive.state().to_string(),
             drive.replicas.to_string(),
             drive.volumes.to_string(),
             format_size(drive.used),
@@ -250,7 +251,7 @@ fn format_list(drives: &[v1::Drive]) -> Output {
     let mut header = vec!["ID", "NODE", "PATH", "STATE", "REPLICAS", "VOLUMES", "USED", "CAPACITY"];
     header.extend(["POOL", "MEDIA"].into_iter().filter(|_| has_pools));
     let text = table(&header, rows);
-    Output::new("drive.list/1", json!({"drives": Value::from_iter(drives.iter().map(to_json))}), text)
+    Output::new("drive.list/1", json::of(&v1::Drives { drives: drives.to_vec() }), text)
 }
 
 fn format_drive(drive: &v1::Drive) -> Output {
@@ -260,7 +261,7 @@ fn format_drive(drive: &v1::Drive) -> Output {
         ("Path", drive.path.clone()),
         ("Pool", drive.pool.clone()),
         ("Media", drive.media.clone()),
-        ("State", format!("{}{}", drive.state, lasting(drive.down_since_ms))),
+        ("State", format!("{}{}", drive.state(), lasting(drive.down_since_ms))),
         ("Usage", format!("{} of {}", format_size(drive.used), format_size(drive.capacity))),
         (
             "Unused",
@@ -278,28 +279,9 @@ fn format_drive(drive: &v1::Drive) -> Output {
     ]);
     let rows = drive.slices.iter().map(|slice| {
         let (used, capacity) = (format_size(slice.used), format_size(slice.capacity));
-        [drive_id(slice.id), slice.state.clone(), slice.replicas.to_string(), used, capacity]
+        [drive_id(slice.id), slice.state().to_string(), slice.replicas.to_string(), used, capacity]
     });
     let slices = table(&["SLICE", "STATE", "REPLICAS", "USED", "CAPACITY"], rows);
     let slices = text_if(!drive.slices.is_empty(), format!("\n\n{slices}"));
-    Output::new("drive.show/1", to_json(drive), text + &slices)
-}
-
-fn to_json(drive: &v1::Drive) -> Value {
-    let slices = drive.slices.iter().map(|slice| {
-        json!({
-            "id": drive_id(slice.id), "state": slice.state, "replicas": slice.replicas,
-            "capacity_bytes": slice.capacity, "used_bytes": slice.used,
-        })
-    });
-    json!({
-        "slices": Value::from_iter(slices),
-        "id": drive_id(drive.id), "node": drive.node_name, "node_id": drive.node, "path": drive.path,
-        "state": drive.state, "down_since_ms": drive.down_since_ms, "replicas": drive.replicas,
-        "volumes": drive.volumes, "capacity_bytes": drive.capacity, "used_bytes": drive.used,
-        "unused_bytes": drive.grown_by, "bad_blocks": drive.bad_blocks,
-        "scrubbed_percent": drive.scrub_percent,
-        "pool": if drive.pool.is_empty() { "default" } else { &drive.pool },
-        "media": Some(&drive.media).filter(|media| !media.is_empty()),
-    })
+    Output::new("drive.show/1", json::of(drive), text + &slices)
 }

@@ -12,11 +12,11 @@ use crate::{values, watch};
 use api::v1;
 use backup::TaskId;
 use client::control::{Control, Rpc, RpcResult, request_id};
+use client::follow::Follower;
 use proto::text::{format_duration, format_size};
+use schema::json;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(clap::Subcommand, Debug)]
 #[command(infer_subcommands = true)]
@@ -58,7 +58,10 @@ pub enum Command {
 impl Command {
     pub async fn run(self, context: &Context) -> Result<Output> {
         match self {
-            Command::List { watch } => watch::show(context, watch, watch::INTERVAL, list).await,
+            Command::List { watch } => {
+                watch::follow(context, watch, Rpc::watch_jobs, Rpc::list_jobs, v1::ListJobsRequest {}, list)
+                    .await
+            }
             Command::Show { job } if let Some(id) = TaskId::parse(&job) => {
                 tasks::show(&context.control()?, id).await
             }
@@ -67,8 +70,11 @@ impl Command {
             }
             Command::Cancel { job } if let Some(id) = TaskId::parse(&job) => tasks::cancel(context, id).await,
             Command::Show { job } => {
-                let job = fetch(&context.control()?, parse_id(&job)?).await?;
-                Ok(Output::new("job.show/1", to_json(&job), summary(&job)))
+                let job = context
+                    .control()?
+                    .call(v1::ShowJobRequest { id: parse_id(&job)? }, Rpc::show_job)
+                    .await?;
+                Ok(Output::new("job.show/2", json::of(&job), summary(&job)))
             }
             Command::Wait { job, timeout } => wait(&context.control()?, parse_id(&job)?, timeout).await,
             Command::Cancel { job } => {
@@ -120,19 +126,19 @@ impl DrainOptions {
 /// Returns the output of a command that started `job` and does not wait for it.
 pub fn started(schema: &str, job: &v1::Job) -> Output {
     let text = format!("{}\nTo follow it, run: blockctl job wait j{}", summary(job), job.id);
-    Output::new(schema, to_json(job), text)
+    Output::new(schema, json::of(job), text)
 }
 
-/// Polls job `id` until it ends, and reports its progress meanwhile.
+/// Follows job `id` until it ends, and reports its progress meanwhile.
 pub async fn wait(control: &Control, id: u64, timeout: Duration) -> Result<Output> {
     let start = Instant::now();
     let mut progress = Progress::new();
+    let mut follower = Follower::default();
     loop {
-        let job = fetch(control, id).await?;
-        if job.state != "running" {
-            return Ok(
-                Output::new("job.wait/1", to_json(&job), summary(&job)).fail_unless(job.state == "done")
-            );
+        let job = follower.next(control, v1::ShowJobRequest { id }, Rpc::watch_job, Rpc::show_job).await?;
+        if job.has_ended() {
+            return Ok(Output::new("job.wait/2", json::of(&job), summary(&job))
+                .fail_unless(job.state() == v1::JobState::Done));
         }
         progress.report(job.done, job.total, || summary(&job));
         if start.elapsed() >= timeout {
@@ -141,7 +147,6 @@ pub async fn wait(control: &Control, id: u64, timeout: Duration) -> Result<Outpu
                 .cause(if job.problem.is_empty() { progress_text(&job) } else { job.problem })
                 .fix(format!("blockctl job wait j{id}")));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -155,10 +160,6 @@ fn parse_id(text: &str) -> Result<u64> {
     })
 }
 
-async fn fetch(control: &Control, id: u64) -> Result<v1::Job> {
-    Ok(control.call(v1::ShowJobRequest { id }, Rpc::show_job).await?)
-}
-
 /// Returns an empty string if the amount of work is not known.
 fn progress_text(job: &v1::Job) -> String {
     let eta = job.seconds_left.map(|seconds| format!(", {} left", approximate_duration(seconds)));
@@ -169,27 +170,25 @@ fn progress_text(job: &v1::Job) -> String {
 fn summary(job: &v1::Job) -> String {
     let progress = text_if(job.total > 0, format!(", {}", progress_text(job)));
     let reason = text_if(!job.problem.is_empty(), format!("; {}", job.problem));
-    format!("Job j{} ({} {}): {}{progress}{reason}", job.id, job.kind, job.target, job.state)
+    format!("Job j{} ({} {}): {}{progress}{reason}", job.id, job.kind(), job.target, job.state())
 }
 
-fn to_json(job: &v1::Job) -> Value {
-    json!({
-        "job": format!("j{}", job.id), "kind": job.kind, "target": job.target, "state": job.state,
-        "started_ms": job.started_ms, "ended_ms": job.ended_ms, "done_bytes": job.done,
-        "total_bytes": job.total, "reason": job.problem, "left_bytes": job.total.saturating_sub(job.done),
-        "left_seconds": job.seconds_left, "left_replicas": job.replicas_left,
-    })
-}
-
-async fn list(control: &Control) -> Result<Output> {
-    let jobs = control.call(v1::ListJobsRequest {}, Rpc::list_jobs).await?.jobs;
+async fn list(control: &Control, v1::Jobs { jobs }: v1::Jobs) -> Result<Output> {
     let (task_json, task_rows): (Vec<_>, Vec<_>) = tasks::rows(control).await?.into_iter().unzip();
-    let json = json!({"jobs": Value::from_iter(jobs.iter().map(to_json).chain(task_json))});
+    let json = json!({"jobs": Value::from_iter(jobs.iter().map(json::of).chain(task_json))});
     let rows = jobs.into_iter().map(|job| {
         let progress = progress_text(&job);
-        [format!("j{}", job.id), job.kind, job.target, job.state, progress, ago(job.started_ms), job.problem]
+        [
+            format!("j{}", job.id),
+            job.kind().to_string(),
+            job.target.clone(),
+            job.state().to_string(),
+            progress,
+            ago(job.started_ms),
+            job.problem,
+        ]
     });
     let text =
         table(&["JOB", "KIND", "TARGET", "STATE", "PROGRESS", "STARTED", "REASON"], rows.chain(task_rows));
-    Ok(Output::new("job.list/1", json, text))
+    Ok(Output::new("job.list/2", json, text))
 }

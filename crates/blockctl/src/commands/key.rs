@@ -8,6 +8,7 @@ use api::v1;
 use client::control::{Control, Rpc, request_id};
 use keys::WrappingKeys;
 use proto::keys::DataKeyId;
+use schema::json;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -82,7 +83,7 @@ impl Command {
         match self {
             Command::Generate { file } => generate(context, file),
             Command::Status => Ok(status(&fetch(context).await?)),
-            Command::List => Ok(list_keys(&fetch(context).await?.keys)),
+            Command::List => Ok(list_keys(&fetch(context).await?)),
             Command::Rotate { rewrap_only } => rotate(context, rewrap_only).await,
             Command::Export { file } => export(context, &file).await,
             Command::Import { file } => import(context, &file).await,
@@ -180,10 +181,7 @@ fn status(v1::Keys { keys, metads }: &v1::Keys) -> Output {
         [metad.name.clone(), list(&metad.wrapping_keys), state.into()]
     };
     let rows = table(&["METAD", "KEY FILE", "STATE"], metads.iter().map(row));
-    let metads = Value::from_iter(metads.iter().map(|metad| {
-        let error = Some(&metad.error).filter(|error| !error.is_empty());
-        json!({"name": metad.name, "responded": metad.responded, "wrapping_keys": metad.wrapping_keys, "error": error})
-    }));
+    let metads = Value::from_iter(metads.iter().map(json::of));
     let json = json!({
         "data_keys": keys.len() - missing, "missing": missing, "unused": unused, "wrapped_by": in_use, "metads": metads,
     });
@@ -192,16 +190,14 @@ fn status(v1::Keys { keys, metads }: &v1::Keys) -> Output {
         .fail_unless(!is_failing)
 }
 
-fn list_keys(keys: &[v1::DataKey]) -> Output {
+fn list_keys(all: &v1::Keys) -> Output {
     let wrapping_key = |key: &v1::DataKey| Some(key.wrapping_key.clone()).filter(|name| !name.is_empty());
-    let rows = keys.iter().map(|key| {
+    let rows = all.keys.iter().map(|key| {
         [key.id.clone(), wrapping_key(key).unwrap_or_else(|| "(missing)".into()), list(&key.needed_by)]
     });
-    let json = keys
-        .iter()
-        .map(|key| json!({"id": key.id, "wrapping_key": wrapping_key(key), "needed_by": key.needed_by}));
+
     let text = table(&["KEY", "WRAPPED BY", "NEEDED BY"], rows);
-    Output::new("key.list/1", json!({"keys": Value::from_iter(json)}), text)
+    Output::new("key.list/1", json::of(all), text)
 }
 
 /// Returns a client for a request that wraps many keys. A repeated attempt would start that work again.
@@ -215,7 +211,7 @@ async fn rotate(context: &Context, rewrap_only: bool) -> Result<Output> {
     let Some(rotated) = change.send(v1::RotateKeysRequest { rewrap_only }, Rpc::rotate_keys).await? else {
         return Ok(change.preview());
     };
-    let v1::KeysRotated { wrapping_key, rewrapped, replaced } = rotated;
+    let v1::KeysRotated { wrapping_key, rewrapped, replaced } = rotated.clone();
     let text = if rewrapped > 0 {
         format!(
             "Wrapped {} with {wrapping_key}\nOlder exports and backups still need {}\n\
@@ -229,7 +225,7 @@ async fn rotate(context: &Context, rewrap_only: bool) -> Result<Output> {
         let hint = text_if(wrapping_key.starts_with("file:"), hint);
         format!("No data key had another wrapping key than {wrapping_key}{hint}")
     };
-    let json = json!({"wrapping_key": wrapping_key, "rewrapped": rewrapped, "replaced": replaced});
+    let json = json::of(&rotated);
     Ok(Output::new("key.rotate/1", json, text))
 }
 
@@ -301,7 +297,7 @@ async fn import(context: &Context, path: &Path) -> Result<Output> {
     let action = format!("import {}", count(export.keys, "data key"));
     let change = Change::new(for_rewrapping(&context.control()?), &action, context.dry_run);
     let Some(imported) = change.send(export, Rpc::import_keys).await? else { return Ok(change.preview()) };
-    let json = json!({"keys": imported.keys, "added": imported.added});
+    let json = json::of(&imported);
     Ok(change.report(Output::new("key.import/1", json, imported_text(imported))))
 }
 

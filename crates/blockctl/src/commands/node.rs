@@ -10,7 +10,8 @@ use api::v1;
 use api::v1::blockd_admin_client::BlockdAdminClient;
 use client::control::{ControlError, Rpc, request_id};
 use proto::text::format_size;
-use serde_json::{Value, json};
+use schema::json;
+use serde_json::json;
 
 #[derive(clap::Subcommand, Debug)]
 #[command(infer_subcommands = true)]
@@ -122,7 +123,7 @@ impl Command {
             Command::Drain { node, drain } => {
                 let target = format!("node {node}");
                 let request = v1::DrainNodeRequest { node, drain: !drain.undo, request_id: request_id() };
-                drain.run(context, "node.drain/1", &target, request, Rpc::drain_node).await
+                drain.run(context, "node.drain/2", &target, request, Rpc::drain_node).await
             }
             Command::Reset(args) => args.run(context).await,
             Command::Readmit { node } => readmit(context, node).await,
@@ -132,37 +133,17 @@ impl Command {
     }
 }
 
-fn state(node: &v1::Node) -> &'static str {
-    match (node.up, node.draining) {
-        (false, _) if node.held_out_ms.is_some() => "flapping",
-        (false, _) => "down",
-        (true, true) if node.replicas == 0 => "drained",
-        (true, true) => "draining",
-        (true, false) => "up",
-    }
-}
-
 /// Returns the state for people, which also mentions maintenance.
 fn state_text(node: &v1::Node, since: &str) -> String {
     format!(
         "{}{since}{}",
-        state(node),
+        node.state(),
         if node.maintenance_since_ms.is_some() { ", maintenance" } else { "" }
     )
 }
 
 fn drive_ids(node: &v1::Node) -> Vec<String> {
     node.drives.iter().copied().map(drive_id).collect()
-}
-
-fn to_json(node: &v1::Node) -> Value {
-    json!({
-        "id": node.id, "name": node.name, "zone": node.zone, "data_address": node.data_address,
-        "state": state(node), "up": node.up, "down_since_ms": node.down_since_ms, "draining": node.draining,
-        "drives": drive_ids(node), "flap_count": node.flap_count, "flap_damping_ms": node.held_out_ms,
-        "replicas": node.replicas, "sessions": node.sessions, "capacity_bytes": node.capacity,
-        "used_bytes": node.used, "maintenance": node.maintenance_since_ms.is_some(),
-    })
 }
 
 async fn list_nodes(context: &Context) -> Result<Output> {
@@ -179,7 +160,7 @@ async fn list_nodes(context: &Context) -> Result<Output> {
         ]
     });
     let text = table(&["NAME", "STATE", "DRIVES", "REPLICAS", "SESSIONS", "USED", "CAPACITY"], rows);
-    Ok(Output::new("node.list/1", json!({"nodes": Value::from_iter(nodes.iter().map(to_json))}), text))
+    Ok(Output::new("node.list/1", json::of(&v1::Nodes { nodes }), text))
 }
 
 async fn show(context: &Context, node: String) -> Result<Output> {
@@ -208,8 +189,8 @@ async fn show(context: &Context, node: String) -> Result<Output> {
         ("Drives", drive_ids(&node).join("\n")),
         ("Shards", shard_count(&sample)),
     ]);
-    let mut json = to_json(&node);
-    json["shards"] = sample.shards.iter().map(shard_json).collect();
+    let mut json = json::of(&node);
+    json["shards"] = sample.shards.iter().map(json::of).collect();
     json["shards_after_restart"] = Some(sample.shards_after_restart).filter(|count| *count > 0).into();
     let text =
         if sample.shards.len() > 1 { format!("{text}\n\n{}", shard_table(&sample.shards)) } else { text };
@@ -223,13 +204,6 @@ fn shard_count(sample: &v1::NodeSample) -> String {
         (now, next) if next == now || next == 0 => now.to_string(),
         (now, next) => format!("{now} ({next} after a restart of blockd)"),
     }
-}
-
-fn shard_json(shard: &v1::ShardActivity) -> Value {
-    json!({
-        "cpu_cores": shard.cpu_cores, "drives": Value::from_iter(shard.drives.iter().copied().map(drive_id)),
-        "volume_count": shard.volume_count, "volumes": shard.volumes,
-    })
 }
 
 fn shard_table(shards: &[v1::ShardActivity]) -> String {
@@ -262,12 +236,7 @@ async fn status(context: &Context, local: &admin::LocalNode) -> Result<Output> {
         ("Open volumes", lines_or_none(&Vec::from_iter(status.exports.iter().map(open)))),
         ("Problems", lines_or_none(&status.problems)),
     ]);
-    let export = |export: &v1::BlockdExport| json!({"volume": export.volume, "clients": export.clients});
-    let json = json!({
-        "name": status.name, "node_id": status.node, "cluster": cluster, "version": status.version,
-        "nbd_socket": status.nbd_socket, "problems": status.problems,
-        "exports": Value::from_iter(status.exports.iter().map(export)),
-    });
+    let json = json::of(&status);
     Ok(Output::new("node.status/1", json, text))
 }
 
@@ -293,13 +262,7 @@ async fn ok_to_stop(context: &Context, node: Option<String>) -> Result<Output> {
     if !check.guests.is_empty() {
         lines.push(format!("I/O pauses for the volumes attached on this node: {}", list(&check.guests)));
     }
-    let loss =
-        |loss: &v1::StopLoss| json!({"volume": loss.volume, "chunks": loss.chunks, "reason": loss.impact});
-    let json = json!({
-        "node": name, "ok": check.ok, "up": check.up,
-        "losses": Value::from_iter(check.losses.iter().map(loss)), "metads": check.metads,
-        "attached": check.guests, "single_copy": check.single_copy,
-    });
+    let json = json::of(&check);
     Ok(Output::new("node.ok-to-stop/1", json, lines.join("\n")).fail_unless(check.ok))
 }
 
@@ -327,7 +290,7 @@ async fn maintenance(context: &Context, node: Option<String>, on: bool) -> Resul
         }
         false => format!("Node {} has left maintenance", node.name),
     };
-    Ok(Output::new("node.maintenance/1", to_json(&node), text))
+    Ok(Output::new("node.maintenance/1", json::of(&node), text))
 }
 
 /// The daemons that are enrolled under one name. At least one of them exists.

@@ -7,7 +7,7 @@ use crate::values;
 use api::v1;
 use client::control::{Rpc, request_id};
 use proto::text::{format_date, format_duration};
-use serde_json::{Value, json};
+use schema::json;
 use std::time::Duration;
 
 const JITTER_MAX: Duration = Duration::from_secs(86_400);
@@ -185,20 +185,6 @@ fn retention_text(policy: &v1::Policy) -> String {
     list(&rules.map(|(rule, number)| format!("{rule} {number}")).collect::<Vec<_>>())
 }
 
-fn to_json(policy: &v1::Policy) -> Value {
-    let volumes = Value::from_iter(policy.volumes.iter().map(|volume| {
-        json!({
-            "volume": volume.name, "last_run_ms": volume.last_run_ms, "next_run_ms": volume.next_run_ms,
-            "late": volume.late, "blocked_reason": volume.late_reason,
-        })
-    }));
-    json!({
-        "name": policy.name, "schedules": policy.schedules, "jitter_ms": policy.jitter_ms,
-        "keep": Value::from_iter(retention_rules(policy)), "max_snapshots": policy.max_snapshots,
-        "created_ms": policy.created_ms, "volumes": volumes,
-    })
-}
-
 fn format_list(policies: &[v1::Policy]) -> Output {
     let rows = policies.iter().map(|policy| {
         [
@@ -209,7 +195,7 @@ fn format_list(policies: &[v1::Policy]) -> Output {
         ]
     });
     let text = table(&["POLICY", "SCHEDULE", "RETENTION", "VOLUMES"], rows);
-    Output::new("policy.list/1", json!({"policies": Value::from_iter(policies.iter().map(to_json))}), text)
+    Output::new("policy.list/1", json::of(&v1::Policies { policies: policies.to_vec() }), text)
 }
 
 fn format_policy(policy: &v1::Policy) -> Output {
@@ -239,7 +225,7 @@ fn format_policy(policy: &v1::Policy) -> Output {
         });
         text += &format!("\n\n{}", table(&["VOLUME", "LAST RUN", "NEXT RUN", "BLOCKED BY"], rows));
     }
-    Output::new("policy.show/1", to_json(policy), text)
+    Output::new("policy.show/1", json::of(policy), text)
 }
 
 #[cfg(test)]

@@ -8,10 +8,10 @@ use crate::values;
 use api::v1;
 use client::control::{Control, Rpc, request_id};
 use proto::text::format_size;
-use serde_json::{Value, json};
+use schema::json;
 use std::time::Duration;
 
-const DEFAULT_POOL: &str = "default";
+pub const DEFAULT_POOL: &str = "default";
 
 #[derive(clap::Subcommand, Debug)]
 #[command(infer_subcommands = true)]
@@ -103,9 +103,9 @@ impl Wait {
             (Some(job), Some(timeout)) => job::wait(control, job.id, timeout).await,
             (Some(job), None) => {
                 let text = format!("{pending}\nTo follow the job, run: blockctl job wait j{}", job.id);
-                Ok(Output::new(schema, json!({"job": format!("j{}", job.id)}), text))
+                Ok(Output::new(schema, json::of(&v1::DrainResponse { job: Some(job) }), text))
             }
-            (None, _) => Ok(Output::new(schema, json!({"job": null}), done)),
+            (None, _) => Ok(Output::new(schema, json::of(&v1::DrainResponse { job: None }), done)),
         }
     }
 }
@@ -162,7 +162,7 @@ impl AssignOptions {
         };
         let texts =
             [format!("{past} {object}"), format!("{past} {object}. Replicas of other pools are moving off")];
-        self.wait.finish(change.control(), &format!("pool.{verb}/1"), response.job, texts).await
+        self.wait.finish(change.control(), &format!("pool.{verb}/2"), response.job, texts).await
     }
 }
 
@@ -188,7 +188,7 @@ fn format_list(pools: &[v1::Pool]) -> Output {
         [pool.name.clone(), pool.media.join(",")].into_iter().chain(counts).chain(sizes)
     });
     let text = table(&["NAME", "MEDIA", "DRIVES", "VOLUMES", "RAW", "STORED", "FREE", "PROVISIONED"], rows);
-    Output::new("pool.list/1", json!({"pools": Value::from_iter(pools.iter().map(to_json))}), text)
+    Output::new("pool.list/1", json::of(&v1::Pools { pools: pools.to_vec() }), text)
 }
 
 async fn show(context: &Context, name: &str) -> Result<Output> {
@@ -197,7 +197,7 @@ async fn show(context: &Context, name: &str) -> Result<Output> {
     drives.retain(|drive| pool.drives.contains(&drive.id));
     let lines = drives.iter().map(|drive| {
         let (id, used, capacity) = (drive_id(drive.id), format_size(drive.used), format_size(drive.capacity));
-        format!("{id} on {} at {} ({}, {used} of {capacity})", drive.node_name, drive.path, drive.state)
+        format!("{id} on {} at {} ({}, {used} of {capacity})", drive.node_name, drive.path, drive.state())
     });
     let capacity = pool.capacity.clone().unwrap_or_default();
     let free = format!(
@@ -214,18 +214,7 @@ async fn show(context: &Context, name: &str) -> Result<Output> {
         ("Raw", format!("{} of {} used", format_size(capacity.raw_used), format_size(capacity.raw))),
         ("Drives", Vec::from_iter(lines).join("\n")),
     ]);
-    Ok(Output::new("pool.show/1", to_json(&pool), text))
-}
-
-fn to_json(pool: &v1::Pool) -> Value {
-    let capacity = pool.capacity.clone().unwrap_or_default();
-    json!({
-        "name": pool.name, "media": pool.media, "volumes": pool.volumes,
-        "drives": Value::from_iter(pool.drives.iter().map(|id| drive_id(*id))),
-        "raw_bytes": capacity.raw, "raw_used_bytes": capacity.raw_used, "copies": capacity.copies,
-        "stored_bytes": capacity.stored, "usable_free_bytes": capacity.usable_free, "usable_bytes": capacity.usable,
-        "provisioned_bytes": capacity.provisioned,
-    })
+    Ok(Output::new("pool.show/1", json::of(&pool), text))
 }
 
 /// Override the media type that was detected for a drive.
@@ -299,7 +288,7 @@ impl Move {
         };
         let show = v1::ShowVolumeRequest { name: name.clone(), ..Default::default() };
         let volume = change.control().call(show, Rpc::show_volume).await?.volume.unwrap_or_default();
-        let placement = placement_of(&volume);
+        let placement = volume.placement.unwrap_or_default();
         if !placement.inherited_pools.is_empty() {
             eprintln!(
                 "The data that {name} reads from {} stays in pool {}. To move it too, run: blockctl volume flatten {name}",
@@ -310,14 +299,8 @@ impl Move {
         let target = target_text(&placement);
         let texts =
             [format!("Volume {name} is in pool {target}"), format!("Moving volume {name} to pool {target}")];
-        self.wait.finish(change.control(), "volume.move/1", response.job, texts).await
+        self.wait.finish(change.control(), "volume.move/2", response.job, texts).await
     }
-}
-
-fn placement_of(volume: &v1::Volume) -> v1::Placement {
-    let default =
-        || v1::Placement { pool: DEFAULT_POOL.into(), failure_domain: "node".into(), ..Default::default() };
-    volume.placement.clone().unwrap_or_else(default)
 }
 
 /// Formats a placement like `fast, one copy per zone, only in zones a, b, c`.
@@ -330,7 +313,11 @@ fn target_text(placement: &v1::Placement) -> String {
 
 /// Describes a placement for `volume show`. The text is empty for the default placement.
 pub fn placement_text(volume: &v1::Volume) -> String {
-    let Some(placement) = &volume.placement else { return String::new() };
+    let Some(placement) =
+        volume.placement.as_ref().filter(|placement| **placement != v1::Placement::unrestricted())
+    else {
+        return String::new();
+    };
     let misplaced = count(placement.misplaced_replicas, "replica");
     let mut lines = vec![target_text(placement)];
     match (placement.job, placement.misplaced_replicas) {
@@ -342,14 +329,4 @@ pub fn placement_text(volume: &v1::Volume) -> String {
         lines.push(format!("its parent's data is in pool {}", placement.inherited_pools.join(", ")));
     }
     lines.join("\n")
-}
-
-/// Describes a placement for the JSON output of `volume show`.
-pub fn placement_json(volume: &v1::Volume) -> Value {
-    let placement = placement_of(volume);
-    json!({
-        "name": placement.pool, "failure_domain": placement.failure_domain, "zones": placement.zones,
-        "misplaced_replicas": placement.misplaced_replicas, "job": placement.job.map(|job| format!("j{job}")),
-        "inherited_pools": placement.inherited_pools,
-    })
 }

@@ -11,6 +11,7 @@ use crate::values::{self, SnapshotName};
 use api::v1;
 use client::control::{Control, Rpc, request_id};
 use proto::text::{format_date, format_size};
+use schema::json;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -192,7 +193,7 @@ impl Create {
     fn request(&self, names: &[SnapshotName]) -> v1::CreateSnapshotsRequest {
         v1::CreateSnapshotsRequest {
             names: names.iter().map(SnapshotName::to_api).collect(),
-            labels: self.label.iter().cloned().map(|(key, value)| v1::Label { key, value }).collect(),
+            labels: self.label.iter().cloned().collect(),
             protect_until_ms: self.protect_until,
             request_id: request_id(),
             ids: Vec::new(),
@@ -218,9 +219,8 @@ impl Create {
                     );
                 }
                 Err(Failure { code, message, .. }) => {
-                    lines += &format!("\n{} FAILED: {message} (E{code})", volume.name);
-                    failed
-                        .push(json!({"volume": volume.name, "code": format!("E{code}"), "message": message}));
+                    lines += &format!("\n{} FAILED: {message} ({code})", volume.name);
+                    failed.push(json!({"volume": volume.name, "code": code.to_string(), "message": message}));
                 }
             }
         }
@@ -360,7 +360,7 @@ async fn list_snapshots(context: &Context, volume: Option<String>, options: &Spa
     });
     let json = Value::from_iter(snapshots.iter().map(|snapshot| to_json(snapshot, usage.get(snapshot))));
     Ok(usage.flag_incomplete(Output::new(
-        "snapshot.list/1",
+        "snapshot.list/2",
         json!({"snapshots": json}),
         table(&header, rows),
     )))
@@ -383,23 +383,13 @@ fn protection_text(snapshot: &v1::Snapshot) -> String {
 }
 
 fn labels_text(snapshot: &v1::Snapshot) -> String {
-    list(&snapshot.labels.iter().map(|label| format!("{}={}", label.key, label.value)).collect::<Vec<_>>())
+    list(&snapshot.labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>())
 }
 
 fn to_json(snapshot: &v1::Snapshot, usage: Option<&v1::SnapshotSpace>) -> Value {
-    let name = SnapshotName::of(snapshot);
-    let labels = Value::from_iter(snapshot.labels.iter().map(|label| (&label.key, label.value.as_str())));
-    let mut json = json!({
-        "name": name.to_string(), "volume": name.volume, "snapshot": name.snapshot,
-        "id": hex::encode(&snapshot.id), "branch": snapshot.branch, "generation": snapshot.generation,
-        "size_bytes": snapshot.size, "sealed": snapshot.sealed, "created_ms": snapshot.created_ms,
-        "labels": labels, "clones": snapshot.clones, "group": (snapshot.group != 0).then_some(snapshot.group),
-        "protect_until_ms": (snapshot.protect_until_ms != 0).then_some(snapshot.protect_until_ms),
-        "policy": (!snapshot.policy.is_empty()).then_some(&snapshot.policy),
-        "unconfirmed_drives": snapshot.unconfirmed,
-    });
+    let mut json = json::of(snapshot);
     if let Some(usage) = usage {
-        json["space"] = space::snapshot_json(usage);
+        json["space"] = json::of(usage);
     }
     json
 }
@@ -424,7 +414,7 @@ fn format_snapshot(snapshot: &v1::Snapshot, usage: Option<&v1::SnapshotSpace>) -
         ("ID", hex::encode(&snapshot.id)),
         ("Unconfirmed on", text_if(snapshot.unconfirmed > 0, count(snapshot.unconfirmed, "drive"))),
     ]);
-    Output::new("snapshot.show/1", to_json(snapshot, usage), text)
+    Output::new("snapshot.show/2", to_json(snapshot, usage), text)
 }
 
 async fn rename(context: &Context, name: &SnapshotName, new_name: &str) -> Result<Output> {
@@ -465,10 +455,10 @@ async fn protect(
 }
 
 async fn label(context: &Context, name: &SnapshotName, labels: &[String]) -> Result<Output> {
-    let (mut set, mut remove) = (Vec::new(), Vec::new());
+    let (mut set, mut remove) = (std::collections::BTreeMap::new(), Vec::new());
     for label in labels {
         if let Some((key, value)) = label.split_once('=') {
-            set.push(v1::Label { key: key.into(), value: value.into() });
+            set.insert(key.into(), value.into());
         } else if let Some(key) = label.strip_suffix('-') {
             remove.push(key.to_owned());
         } else {
@@ -494,7 +484,7 @@ mod tests {
             sealed: true,
             created_ms: 951_782_400_000,
             protect_until_ms: 1_795_316_645_000,
-            labels: vec![v1::Label { key: "app".into(), value: "db".into() }],
+            labels: [("app".into(), "db".into())].into(),
             ..Default::default()
         };
         let Output { text, json, .. } = format_snapshot(&snapshot, None);

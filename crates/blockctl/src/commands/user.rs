@@ -8,7 +8,8 @@ use api::v1;
 use client::control::{Rpc, request_id};
 use client::discovery::{CONFIG_FILE, CREDENTIAL_FILES, Config};
 use proto::text::format_date;
-use serde_json::{Value, json};
+use schema::json;
+use serde_json::json;
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -38,20 +39,13 @@ impl Command {
             Command::Create(args) => args.run(context).await,
             Command::List => {
                 let users = context.control()?.call(v1::ListUsersRequest {}, Rpc::list_users).await?.users;
-                let to_json = |user: &v1::User| {
-                    let (role, project) = split_role(&user.role);
-                    json!({
-                        "name": user.name, "role": role, "project": project, "expires_ms": user.expires_ms,
-                        "outdated": user.outdated,
-                    })
-                };
-                let json = json!({"users": Value::from_iter(users.iter().map(to_json))});
+                let json = json::of(&v1::Users { users: users.clone() });
                 let rows = users.into_iter().map(|user| {
                     let authority =
                         if user.outdated { "old; needs user create --replace" } else { "current" };
                     [user.name, describe_role(&user.role), format_date(user.expires_ms), authority.into()]
                 });
-                Ok(Output::new("user.list/1", json, table(&["NAME", "ROLE", "EXPIRES", "CA"], rows)))
+                Ok(Output::new("user.list/2", json, table(&["NAME", "ROLE", "EXPIRES", "CA"], rows)))
             }
             Command::Delete { name } => {
                 let change = context.destructive_change(&format!("delete user {name}"), &name)?;
@@ -134,7 +128,7 @@ impl Create {
         let Some(certificates) = change.send(request, Rpc::create_user).await? else {
             return Ok(change.preview());
         };
-        let credential = certificates.with_key(key).map_err(invalid)?;
+        let credential = api::enroll::credential(&certificates, key).map_err(invalid)?;
 
         let authorities = credential.authorities().iter().map(pki::Certificate::pem).collect();
         let mut texts = vec![credential.key().pem(), credential.certificate().pem(), authorities];

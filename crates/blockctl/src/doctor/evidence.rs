@@ -2,7 +2,7 @@
 
 use crate::error::Failure;
 use api::v1::{
-    ApiToken, BlockdStatus, ClusterSample, DaemonVersion, Drive, DriveSample, HealthCheck, LinkProbe,
+    self, ApiToken, BlockdStatus, ClusterSample, DaemonVersion, Drive, DriveSample, HealthCheck, LinkProbe,
     MetadInfo, Node, NodeExamination, User, Versions, Volume,
 };
 use std::collections::BTreeMap;
@@ -87,7 +87,7 @@ impl Evidence {
             .as_ref()?
             .daemons
             .iter()
-            .find(|daemon| daemon.kind == "blockd" && daemon.name == node.name)
+            .find(|daemon| daemon.kind() == v1::DaemonKind::Blockd && daemon.name == node.name)
     }
 
     pub fn drives(&self) -> impl Iterator<Item = (&Drive, &DriveSample)> {

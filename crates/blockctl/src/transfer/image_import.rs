@@ -217,7 +217,8 @@ impl ImportImage {
 /// Copies the source into the new volume and flushes it. Returns the number of bytes of data.
 fn fill(cluster: &Cluster, volume: &str, source: Source) -> Result<u64> {
     let failed = local_nbd_error(volume);
-    let ready = cluster.runtime.block_on(wait_for(&cluster.control, volume, "ready", CONTROL_TIMEOUT));
+    let ready =
+        cluster.runtime.block_on(wait_for(&cluster.control, volume, v1::WaitFor::Ready, CONTROL_TIMEOUT));
     let mut client = match ready.and_then(|_| cluster.connect_locally(volume)) {
         Ok(client) => client,
         Err(error) => {

@@ -137,8 +137,12 @@ impl Import<'_> {
         interrupt::defer();
         // If this fails, nothing must be deleted: the name may belong to an existing volume.
         self.cluster.call(request, Rpc::create_volume)?;
-        let ready =
-            self.cluster.runtime.block_on(wait_for(&self.cluster.control, volume, "ready", CONTROL_TIMEOUT));
+        let ready = self.cluster.runtime.block_on(wait_for(
+            &self.cluster.control,
+            volume,
+            v1::WaitFor::Ready,
+            CONTROL_TIMEOUT,
+        ));
         let result = ready.and_then(|_| self.write_and_snapshot(self.cluster.connect(volume)?));
         let Err(error) = result else { return Ok(()) };
         let error = if error.code == ErrorCode::INTERRUPTED { error } else { import_failed(&error) };

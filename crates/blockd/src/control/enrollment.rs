@@ -9,7 +9,7 @@ use crate::config::Config;
 use crate::state_dir::StateDir;
 use anyhow::{Context, bail};
 use api::enroll::{CREDENTIAL_FILE, KEY_FILE, RENEW_INTERVAL};
-use api::v1::{Certificates, EnrollRequest, RegisterRequest, RenewRequest};
+use api::v1::{EnrollRequest, RegisterRequest, RenewRequest};
 use pki::{Credential, Key, Tls, Token};
 use platform::OptionalPort;
 use proto::ErrorCode;
@@ -146,7 +146,7 @@ async fn renew(member: &Member, hosts: &Hosts) -> anyhow::Result<()> {
     }
     let request = RenewRequest {
         dashboard: String::new(),
-        current: Some(Certificates::of(&old)),
+        current: Some(api::enroll::certificates_of(&old)),
         hosts: hosts.current(),
         address: String::new(),
     };
@@ -159,7 +159,8 @@ async fn renew(member: &Member, hosts: &Hosts) -> anyhow::Result<()> {
         Err(refused) => return Err(refused.into()),
     };
     if let Some(certificates) = certificates {
-        let new = certificates.with_key(old.key().clone()).context("metad sent an invalid certificate")?;
+        let new = api::enroll::credential(&certificates, old.key().clone())
+            .context("metad sent an invalid certificate")?;
         let (tls, path) = (tls.clone(), member.state.path().join(CREDENTIAL_FILE));
         tokio::task::spawn_blocking(move || new.save(&path).and_then(|()| tls.replace(new))).await??;
         tracing::info!("installed new certificates");

@@ -50,7 +50,7 @@ impl Site {
             self.control.spawn(self.member.clone().handle(0, ToControl::Audit(Box::new(record))));
         };
         match checked {
-            Ok(token) if !token.may(api::audit::METRICS) => {
+            Ok(token) if !token.is_among(tenancy::roles::privileges::READ_METRICS.callers) => {
                 deny(Some(format!("token/{}", token.name)), "the role does not permit this");
                 let text =
                     "The token's role does not permit this. The page needs a role in the whole cluster.\n";

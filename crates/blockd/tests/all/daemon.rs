@@ -185,7 +185,7 @@ fn serve(leader: Option<String>) -> (String, Arc<Mutex<Vec<RegisterRequest>>>) {
     listener.set_nonblocking(true).unwrap();
     let metad = FakeMetad { leader, address: address.clone(), registered: Arc::default() };
     let key = pki::Key::generate().unwrap();
-    let credential = issue(pki::Subject::Metad(1), &key.public_key()).with_key(key).unwrap();
+    let credential = api::enroll::credential(&issue(pki::Subject::Metad(1), &key.public_key()), key).unwrap();
     let registered = metad.registered.clone();
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

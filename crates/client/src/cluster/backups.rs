@@ -1,7 +1,8 @@
 //! The methods for backups, and for the tasks of the backup daemons. See `docs/guides/backups.md`.
 
-use super::{Cluster, Error, Result, Volume, VolumeInfo};
+use super::{Cluster, Error, Result, Volume};
 use crate::records::{self, Commit, refusal};
+use crate::v1;
 use backup::tiers::Standby;
 use backup::{
     BackupWork, Catalog, CatalogEntry, DrillResult, DrillWork, Policy, PolicyStatus, Record,
@@ -50,7 +51,7 @@ impl Cluster {
     pub async fn create_backup(&self, repository: &str, volume: &str) -> Result<CatalogEntry> {
         let (volume, snapshot) =
             volume.split_once('@').map_or((volume, None), |(volume, name)| (volume, Some(name.into())));
-        self.show(volume).await?;
+        self.volume(volume).await?;
         let work = BackupWork {
             repository: repository.into(),
             volumes: vec![volume.into()],
@@ -82,7 +83,7 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the backup is not found or is damaged, if the name is taken, and like [`Cluster::run_task`].
-    pub async fn restore_backup(&self, repository: &str, backup: &str, volume: Volume) -> Result<VolumeInfo> {
+    pub async fn restore_backup(&self, repository: &str, backup: &str, volume: Volume) -> Result<v1::Volume> {
         let Volume { name, size, properties, labels } = volume;
         let (repository, backup) = (repository.into(), backup.into());
         let work = RestoreWork { repository, backup, volume: name.clone(), size, properties, bwlimit: None };

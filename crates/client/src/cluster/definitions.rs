@@ -1,12 +1,11 @@
 //! The methods for projects and classes.
 
-use super::{Class, Cluster, Definition, Project, Result};
+use super::{Class, Cluster, Project, Result};
 use crate::control::{Rpc, request_id};
 use crate::v1::{self, WriteMode};
 use std::collections::BTreeMap;
 
 fn write(name: String, properties: BTreeMap<String, String>, mode: WriteMode) -> v1::SetDefinitionRequest {
-    let properties = properties.into_iter().collect();
     v1::SetDefinitionRequest { name, mode: mode.into(), properties, request_id: request_id() }
 }
 
@@ -54,9 +53,9 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails only for the reasons that [all methods](Cluster#errors) share.
-    pub async fn list_projects(&self) -> Result<Vec<Definition>> {
+    pub async fn list_projects(&self) -> Result<Vec<v1::Definition>> {
         let response = self.control.call(v1::ListDefinitionsRequest {}, Rpc::list_projects).await?;
-        Ok(response.definitions.into_iter().map(Definition::from).collect())
+        Ok(response.definitions)
     }
 
     /// Creates a class.
@@ -94,8 +93,8 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails only for the reasons that [all methods](Cluster#errors) share.
-    pub async fn list_classes(&self) -> Result<Vec<Definition>> {
+    pub async fn list_classes(&self) -> Result<Vec<v1::Definition>> {
         let response = self.control.call(v1::ListDefinitionsRequest {}, Rpc::list_classes).await?;
-        Ok(response.definitions.into_iter().map(Definition::from).collect())
+        Ok(response.definitions)
     }
 }

@@ -4,19 +4,20 @@ mod backups;
 mod cache;
 mod definitions;
 mod error;
-mod info;
+
 mod keys;
 mod spec;
 mod tiers;
 mod watch;
 
 pub use error::{Error, Result};
-pub use info::{Definition, Event, JobId, Property, Snapshot, VolumeInfo, VolumeMetrics};
+pub use proto::JobId;
 pub use spec::{Class, Destination, FailureDomain, Project, Volume};
-pub use watch::Watch;
+pub use watch::{VolumeMetrics, Watch};
 
 use crate::control::{Control, DEFAULT_TIMEOUT, Rpc, request_id};
 use crate::discovery::discover;
+use crate::follow::Follower;
 use crate::selector::Selector;
 use crate::v1;
 use std::collections::BTreeMap;
@@ -30,7 +31,6 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time that metad may hold one request while it waits for a volume. It allows at most one second.
 const LONG_POLL_MS: u32 = 500;
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
-const JOB_INTERVAL: Duration = Duration::from_millis(250);
 /// A snapshot may have to wait for an earlier one, for a session to open, and for a leader election.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -115,7 +115,7 @@ impl Cluster {
     /// Fails if the name is [taken](Error::is_conflict), the size is missing, a value is invalid, a quota would be
     /// exceeded, the pool has too few nodes, or the volume is to be encrypted and the wrapping key is unavailable. After
     /// [`Error::NotReady`], the volume exists.
-    pub async fn create_volume(&self, volume: Volume) -> Result<VolumeInfo> {
+    pub async fn create_volume(&self, volume: Volume) -> Result<v1::Volume> {
         let request = v1::CreateVolumeRequest {
             name: volume.name.clone(),
             size: volume.size.unwrap_or(0),
@@ -132,8 +132,9 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the volume is [not found](Error::is_not_found).
-    pub async fn volume(&self, name: &str) -> Result<VolumeInfo> {
-        Ok(self.show(name).await?.into())
+    pub async fn volume(&self, name: &str) -> Result<v1::Volume> {
+        let request = v1::ShowVolumeRequest { name: name.into(), ..Default::default() };
+        Ok(self.control.call(request, Rpc::show_volume).await?.volume.unwrap_or_default())
     }
 
     /// Returns the effective properties of a volume by key, as `blockctl volume get` does.
@@ -141,10 +142,10 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the volume is not found.
-    pub async fn volume_properties(&self, name: &str) -> Result<BTreeMap<String, Property>> {
+    pub async fn volume_properties(&self, name: &str) -> Result<BTreeMap<String, v1::PropertyValue>> {
         let request = v1::GetPropertiesRequest { name: name.into() };
         let all = self.control.call(request, Rpc::get_properties).await?.properties.into_iter();
-        Ok(all.map(|v1::PropertyValue { key, value, source }| (key, Property { value, source })).collect())
+        Ok(all.map(|property| (property.key.clone(), property)).collect())
     }
 
     /// Lists all volumes, or those whose labels match a [`Selector`] such as `app=shop,!temporary`.
@@ -152,11 +153,11 @@ impl Cluster {
     /// # Errors
     ///
     /// Returns [`Error::InvalidSelector`] if the selector is malformed or empty.
-    pub async fn list_volumes(&self, selector: Option<&str>) -> Result<Vec<VolumeInfo>> {
+    pub async fn list_volumes(&self, selector: Option<&str>) -> Result<Vec<v1::VolumeSummary>> {
         let selector = selector.map(str::parse::<Selector>).transpose()?;
         let mut volumes = self.control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
         volumes.retain(|volume| selector.as_ref().is_none_or(|selector| selector.matches(volume)));
-        Ok(volumes.into_iter().map(VolumeInfo::from).collect())
+        Ok(volumes)
     }
 
     /// Changes the class, limits, copies and labels that `volume` sets, and then grows it if it sets a size. The volume
@@ -172,7 +173,7 @@ impl Cluster {
     ///
     /// Fails if the volume is not found or a value is invalid, and like [`Cluster::resize_volume`]. The pool,
     /// encryption and the snapshot policy are refused, because they apply only to a new volume.
-    pub async fn update_volume(&self, volume: Volume) -> Result<VolumeInfo> {
+    pub async fn update_volume(&self, volume: Volume) -> Result<v1::Volume> {
         let request = v1::SetVolumeRequest {
             name: volume.name.clone(),
             config: volume.config(),
@@ -192,7 +193,7 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the volume is not found or is larger than `size`, or if a quota would be exceeded.
-    pub async fn resize_volume(&self, name: &str, size: u64) -> Result<VolumeInfo> {
+    pub async fn resize_volume(&self, name: &str, size: u64) -> Result<v1::Volume> {
         let request = v1::ResizeVolumeRequest {
             name: name.into(),
             size,
@@ -250,14 +251,18 @@ impl Cluster {
     ///
     /// Returns [`Error::JobFailed`] if the job fails or is cancelled, or if its volume is deleted.
     pub async fn wait_for_job(&self, job: JobId) -> Result<()> {
+        let mut follower = Follower::default();
         loop {
-            let v1::Job { state, problem, .. } =
-                self.control.call(v1::ShowJobRequest { id: job.0 }, Rpc::show_job).await?;
-            match state.as_str() {
-                "running" => sleep(JOB_INTERVAL).await,
-                "done" => return Ok(()),
-                _ if problem.is_empty() => return Err(Error::JobFailed { job, reason: state }),
-                _ => return Err(Error::JobFailed { job, reason: format!("{state}: {problem}") }),
+            let shown = follower
+                .next(&self.control, v1::ShowJobRequest { id: job.0 }, Rpc::watch_job, Rpc::show_job)
+                .await?;
+            match (shown.state(), &*shown.problem) {
+                _ if !shown.has_ended() => {}
+                (v1::JobState::Done, _) => return Ok(()),
+                (state, "") => return Err(Error::JobFailed { job, reason: state.to_string() }),
+                (state, problem) => {
+                    return Err(Error::JobFailed { job, reason: format!("{state}: {problem}") });
+                }
             }
         }
     }
@@ -267,12 +272,12 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the volume is not found, the name is taken, or the volume has reached its limit on snapshots.
-    pub async fn create_snapshot(&self, volume: &str, name: &str) -> Result<Snapshot> {
+    pub async fn create_snapshot(&self, volume: &str, name: &str) -> Result<v1::Snapshot> {
         let names = vec![v1::SnapshotName { volume: volume.into(), snapshot: name.into() }];
         let request = v1::CreateSnapshotsRequest { names, request_id: request_id(), ..Default::default() };
         let mut created =
             self.control.with_timeout(SEAL_TIMEOUT).call(request, Rpc::create_snapshots).await?;
-        Ok(created.snapshots.pop().unwrap_or_default().into())
+        Ok(created.snapshots.pop().unwrap_or_default())
     }
 
     /// Lists the snapshots of a volume.
@@ -280,10 +285,9 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the volume is not found.
-    pub async fn list_snapshots(&self, volume: &str) -> Result<Vec<Snapshot>> {
+    pub async fn list_snapshots(&self, volume: &str) -> Result<Vec<v1::Snapshot>> {
         let request = v1::ListSnapshotsRequest { volume: volume.into() };
-        let snapshots = self.control.call(request, Rpc::list_snapshots).await?.snapshots;
-        Ok(snapshots.into_iter().map(Snapshot::from).collect())
+        Ok(self.control.call(request, Rpc::list_snapshots).await?.snapshots)
     }
 
     /// Deletes a snapshot, given as `VOLUME@SNAPSHOT`.
@@ -318,7 +322,7 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the snapshot is not found or is larger than the new volume, and like [`Cluster::create_volume`].
-    pub async fn restore_volume(&self, snapshot: &str, volume: Volume) -> Result<VolumeInfo> {
+    pub async fn restore_volume(&self, snapshot: &str, volume: Volume) -> Result<v1::Volume> {
         let v1::SnapshotName { volume: source, snapshot } = snapshot_name(snapshot)?;
         let request = v1::CloneVolumeRequest {
             source,
@@ -334,15 +338,13 @@ impl Cluster {
         self.wait_until_ready(&volume.name).await
     }
 
-    async fn show(&self, name: &str) -> Result<v1::Volume> {
-        let request = v1::ShowVolumeRequest { name: name.into(), ..Default::default() };
-        Ok(self.control.call(request, Rpc::show_volume).await?.volume.unwrap_or_default())
-    }
-
-    async fn wait_until_ready(&self, name: &str) -> Result<VolumeInfo> {
+    async fn wait_until_ready(&self, name: &str) -> Result<v1::Volume> {
         let deadline = Instant::now() + READY_TIMEOUT;
-        let request =
-            v1::WaitVolumeRequest { name: name.into(), state: "ready".into(), timeout_ms: LONG_POLL_MS };
+        let request = v1::WaitVolumeRequest {
+            name: name.into(),
+            state: v1::WaitFor::Ready.into(),
+            timeout_ms: LONG_POLL_MS,
+        };
         while !self.control.call(request.clone(), Rpc::wait_volume).await?.reached {
             if Instant::now() >= deadline {
                 return Err(Error::NotReady(name.into()));

@@ -112,8 +112,8 @@ impl Volume {
 
     pub(super) fn config(&self) -> Option<v1::VolumeConfig> {
         Some(v1::VolumeConfig {
-            properties: self.properties.clone().into_iter().collect(),
-            labels: self.labels.clone().into_iter().collect(),
+            properties: self.properties.clone(),
+            labels: self.labels.clone(),
             remove_labels: Vec::new(),
         })
     }

@@ -127,7 +127,7 @@ impl Cluster {
                 return Ok((inventory, volume));
             }
             // This returns metad's own refusal, unless the volume has just been created.
-            if self.show(name).await?.name != name {
+            if self.volume(name).await?.name != name {
                 return Err(Error::InvalidArgument(format!("{name:?} is not the name of a volume")));
             }
         }

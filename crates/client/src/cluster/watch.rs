@@ -1,8 +1,9 @@
-//! Streams of metrics and events. They poll the leader, so they continue across a change of the leader.
+//! Streams of metrics and events. They continue across a change of the leader.
 
-use super::{Cluster, Event, Result, VolumeMetrics};
+use super::{Cluster, Result};
 use crate::control::Rpc;
-use crate::v1;
+use crate::follow::Follower;
+use crate::v1::{self, Event};
 use api::telemetry::REPORT_INTERVAL;
 use backup::tiers::LIFECYCLE_EVENTS;
 use futures_util::stream::{Stream, StreamExt, unfold};
@@ -11,9 +12,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-const EVENT_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after an error, so that a caller which ignores errors does not flood the leader.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// An endless [`Stream`] that sends requests only while it is polled.
+/// An endless [`Stream`].
 ///
 /// An error does not end it. The next item is another attempt, so the caller decides whether to give up.
 #[must_use]
@@ -44,6 +46,7 @@ struct EventCursor {
     /// The number of the last event that was fetched.
     after: u64,
     unread: VecDeque<Event>,
+    follower: Follower<v1::Events>,
     /// The time to wait before the next request.
     pause: Duration,
 }
@@ -54,9 +57,15 @@ impl EventCursor {
             if let Some(event) = self.unread.pop_front() {
                 return Ok(event);
             }
-            tokio::time::sleep(std::mem::replace(&mut self.pause, EVENT_INTERVAL)).await;
+            tokio::time::sleep(std::mem::replace(&mut self.pause, RETRY_INTERVAL)).await;
             // A lower limit would drop the oldest events.
-            self.unread = self.cluster.events(self.after, u32::MAX).await?.into();
+            let request = v1::ListEventsRequest { after: self.after, limit: u32::MAX };
+            let log = self
+                .follower
+                .next(&self.cluster.control, request, Rpc::watch_events, Rpc::list_events)
+                .await?;
+            self.pause = Duration::ZERO;
+            self.unread = log.events.into();
             self.after = self.unread.back().map_or(self.after, |event| event.number);
         }
     }
@@ -99,15 +108,25 @@ impl Cluster {
     ///
     /// Fails if the caller's role is confined to a project.
     pub async fn watch_events(&self) -> Result<Watch<Event>> {
-        let latest = self.events(0, 1).await?.pop();
+        let latest = self
+            .control
+            .call(v1::ListEventsRequest { after: 0, limit: 1 }, Rpc::list_events)
+            .await?
+            .events
+            .pop();
         Ok(self.watch_events_after(latest.map_or(0, |event| event.number)))
     }
 
     /// Follows the event log, beginning after the event with this number. The log has a limited length, so a reader
     /// that falls far behind sees a gap in the numbers.
     pub fn watch_events_after(&self, after: u64) -> Watch<Event> {
-        let start =
-            EventCursor { cluster: self.clone(), after, unread: VecDeque::new(), pause: Duration::ZERO };
+        let start = EventCursor {
+            cluster: self.clone(),
+            after,
+            unread: VecDeque::new(),
+            follower: Follower::default(),
+            pause: Duration::ZERO,
+        };
         Watch(Box::pin(unfold(start, |mut cursor| async move {
             let event = cursor.advance().await;
             Some((event, cursor))
@@ -128,12 +147,53 @@ impl Cluster {
     }
 
     async fn measure(&self, name: &str) -> Result<VolumeMetrics> {
-        let volume = self.show(name).await?;
+        let volume = self.volume(name).await?;
         Ok(VolumeMetrics::new(volume, &self.control.call(v1::SampleRequest {}, Rpc::sample).await?))
     }
+}
 
-    async fn events(&self, after: u64, limit: u32) -> Result<Vec<Event>> {
-        let response = self.control.call(v1::ListEventsRequest { after, limit }, Rpc::list_events).await?;
-        Ok(response.events.into_iter().map(Event::from).collect())
+/// One measurement of a volume.
+#[derive(Clone, PartialEq, Debug)]
+#[non_exhaustive]
+pub struct VolumeMetrics {
+    /// The time on the leader's clock, in Unix milliseconds.
+    pub time_ms: u64,
+    /// The volume's size, usage and health.
+    pub volume: v1::Volume,
+    /// The rates and latencies of the last two seconds. They are zero for an idle volume, and `None` while the node
+    /// of its guest is not reporting.
+    pub io: Option<v1::IoRates>,
+}
+
+impl VolumeMetrics {
+    fn new(volume: v1::Volume, sample: &v1::ClusterSample) -> VolumeMetrics {
+        let mut reporting = sample.nodes.iter().filter(|node| node.reporting).flat_map(|node| &node.node);
+        let is_known = volume.guest().is_none_or(|guest| reporting.any(|node| node.id == guest.node));
+        // The sample omits idle volumes.
+        let io = sample.volumes.iter().find(|active| active.name == volume.name).and_then(|active| active.io);
+        let io = io.or_else(|| is_known.then(Default::default));
+        VolumeMetrics { time_ms: sample.time_ms, volume, io }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_idle_volume_differs_from_one_whose_node_is_silent() {
+        let session = v1::Session { node: 7, kind: v1::SessionKind::Guest.into(), ..Default::default() };
+        let volume = v1::Volume { name: "v".into(), session: Some(session), ..Default::default() };
+        let io = |reporting, volumes| {
+            let node = Some(v1::Node { id: 7, ..Default::default() });
+            let nodes = vec![v1::NodeSample { node, reporting, ..Default::default() }];
+            VolumeMetrics::new(volume.clone(), &v1::ClusterSample { nodes, volumes, ..Default::default() }).io
+        };
+        let busy = Some(v1::IoRates { read_iops: 5.0, ..Default::default() });
+        let active =
+            |name: &str| vec![v1::VolumeSample { name: name.into(), io: busy, ..Default::default() }];
+        assert_eq!(io(true, active("v")), busy);
+        assert_eq!(io(true, active("other")), Some(v1::IoRates::default()));
+        assert_eq!(io(false, Vec::new()), None);
     }
 }

@@ -1,11 +1,8 @@
 //! Cluster metadata: nodes, drives, volumes, snapshots, replica placement and sessions.
 //!
-//! The crate has two deterministic state machines and performs no I/O. The I/O layer (`metad`, or the
+//! [`MetaState`] is the replicated state. It is a function of the Raft log and nothing else, and performs no I/O. The
+//! `Service` of the crate `leader` reads it, and changes it only by proposing commands. The I/O layer (`metad`, or the
 //! simulator) runs Raft, stores rows and carries messages, but makes no decisions.
-//!
-//! - [`MetaState`] is the replicated state. It is a function of the Raft log and nothing else.
-//! - [`Service`] is active on the Raft leader. It handles requests, detects failures, plans repairs and
-//!   notifies nodes. It reads the state, and changes it only by proposing commands.
 //!
 //! ```text
 //! request or heartbeat -> Service -> Command -> Raft log -> MetaState::apply -> changed rows
@@ -21,7 +18,6 @@
 //! 1. [`model`] defines the rows of the state, and [`command`] everything that can change them.
 //! 2. [`state`] applies the commands. The handlers are in `state/apply/`, and `session.rs` has the rules
 //!    on which consistency depends.
-//! 3. [`service`] is the entry point of `leader/`.
 //!
 //! # Invariants
 //!
@@ -32,18 +28,17 @@
 #![warn(missing_docs)]
 
 mod api;
-mod leader;
+
 pub mod state;
 
-pub use api::{admin, answer, command, refusal, stale, validate, view};
-pub use leader::{planner::placement, service};
+pub use api::refusal_text::abbreviate;
+pub use api::{answer, command, refusal, total, validate};
 pub use state::{
     access, apply::policy, catalog, chunks, event, model, provisioning, recovery, rows, settings,
 };
 pub use state::{keys, pools, records};
 
-pub use admin::{AdminRequest, AdminResponse};
-pub use answer::{Outcome, Response};
+pub use answer::{AdminResponse, Outcome, Response};
 pub use command::{Command, DecodeError, Op};
 pub use model::{
     Branch, Class, ClassChange, Drive, Job, JobKind, JobState, Node, Phase, Seal, Session, Snapshot,
@@ -52,6 +47,6 @@ pub use model::{
 pub use recovery::Recovery;
 pub use refusal::AdminRefusal;
 pub use rows::{KeyChange, Row, Table};
-pub use service::{Caller, Proposal, Service, ServiceEffect, ServiceEvent, Token};
+
 pub use settings::{RebuildPace, Setting, Settings};
 pub use state::MetaState;

@@ -5,6 +5,7 @@ use crate::{Result, names};
 use api::v1 as meta;
 use client::control::{Control, ControlError, Rpc, request_id};
 use proto::ErrorCode;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tonic::{Code, Status};
 
@@ -101,14 +102,14 @@ impl Cluster {
     }
 
     /// Waits briefly for a state of `WaitVolume`, and returns whether the volume has reached it.
-    pub async fn wait(&self, name: &str, state: &str) -> Result<bool> {
+    pub async fn wait(&self, name: &str, state: meta::WaitFor) -> Result<bool> {
         let request = meta::WaitVolumeRequest { name: name.into(), state: state.into(), timeout_ms: WAIT_MS };
         Ok(self.0.call(request, Rpc::wait_volume).await.map_err(status)?.reached)
     }
 
     /// Returns a volume once it has been created or grown, and ABORTED until then.
     pub async fn ready_volume(&self, name: &str) -> Result<meta::Volume> {
-        if !self.wait(name, "ready").await? {
+        if !self.wait(name, meta::WaitFor::Ready).await? {
             let message =
                 format!("volume {name} is not ready yet; `blockctl volume show {name}` gives the reason");
             return Err(Status::aborted(message));
@@ -177,7 +178,7 @@ impl Cluster {
         &self,
         volumes: &[String],
         name: &str,
-        labels: Vec<meta::Label>,
+        labels: BTreeMap<String, String>,
     ) -> Result<Vec<meta::Snapshot>> {
         let full_name =
             |volume: &String| meta::SnapshotName { volume: volume.clone(), snapshot: name.into() };

@@ -5,7 +5,7 @@ use crate::{Result, v1};
 use api::v1 as meta;
 use proto::limits::{COPIES_MAX, NAME_MAX, VOLUME_SIZE_MAX};
 use proto::names::project_of;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use tonic::Status;
 
 /// The prefix of the parameters that the sidecars interpret or add.
@@ -18,7 +18,7 @@ const DEFAULT_SIZE: u64 = 1 << 30;
 const MUTABLE_KEYS: [&str; 3] = ["iops", "throughput", "burst"];
 
 /// The keys and values of a volume's properties in blockd.
-pub type Properties = HashMap<String, String>;
+pub type Properties = BTreeMap<String, String>;
 
 /// Returns the properties that the parameters of a VolumeAttributesClass set.
 pub fn parse_mutable(entries: &HashMap<String, String>) -> Result<Properties> {

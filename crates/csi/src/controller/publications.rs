@@ -54,7 +54,7 @@ pub async fn unpublish(
             // A host that has just unmapped the volume is closing its session, which saves the next session a
             // recovery. A host that is still attached after the wait has been given up, and is fenced.
             if !publication.read_only {
-                cluster.wait(name, "detached").await?;
+                cluster.wait(name, meta::WaitFor::Detached).await?;
             }
             cluster.unpublish(name, host).await?;
         }
@@ -87,6 +87,6 @@ async fn ensure_snapshot(cluster: &Cluster, volume: &str, name: &str) -> Result<
     match snapshots.iter().find(|snapshot| snapshot.name.as_ref().is_some_and(|full| full.snapshot == name)) {
         Some(snapshot) if snapshot.sealed => Ok(()),
         Some(_) => Err(Status::aborted(format!("snapshot {volume}@{name} is still being created"))),
-        None => cluster.create_snapshots(&[volume.into()], name, Vec::new()).await.map(drop),
+        None => cluster.create_snapshots(&[volume.into()], name, Default::default()).await.map(drop),
     }
 }

@@ -8,6 +8,7 @@ use super::page;
 use super::parameters::KUBERNETES_PREFIX;
 use crate::{Result, missing, names, required, signed, v1};
 use api::v1 as meta;
+use std::collections::BTreeMap;
 use std::collections::{BTreeSet, HashMap};
 use tonic::Status;
 
@@ -81,7 +82,7 @@ async fn ensure(
     cluster: &Cluster,
     name: &str,
     volumes: &[String],
-    labels: Vec<meta::Label>,
+    labels: BTreeMap<String, String>,
 ) -> Result<Vec<Snapshot>> {
     let existing = select(cluster, |snapshot| snapshot.name == name).await?;
     if existing.is_empty() {
@@ -110,8 +111,8 @@ async fn ensure(
 
 /// Turns the object names that the sidecar adds to the parameters into labels, which show an administrator what a
 /// snapshot belongs to. Snapshot classes have no parameters of their own.
-fn labels(parameters: &HashMap<String, String>) -> Result<Vec<meta::Label>> {
-    let mut labels = Vec::new();
+fn labels(parameters: &HashMap<String, String>) -> Result<BTreeMap<String, String>> {
+    let mut labels = BTreeMap::new();
     for (key, value) in parameters {
         let key = match key.strip_prefix(KUBERNETES_PREFIX) {
             Some("volumesnapshot/name" | "volumegroupsnapshot/name") => "kubernetes.name",
@@ -123,7 +124,7 @@ fn labels(parameters: &HashMap<String, String>) -> Result<Vec<meta::Label>> {
                 )));
             }
         };
-        labels.push(meta::Label { key: key.into(), value: value.clone() });
+        labels.insert(key.into(), value.clone());
     }
     Ok(labels)
 }

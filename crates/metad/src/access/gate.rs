@@ -1,7 +1,7 @@
 //! Decides whether a request may reach its service, and makes its caller known to the handler.
 //!
 //! The decision depends only on the client's certificate or token and on the request's path, and is made before the
-//! body is read. [`tenancy::roles::table`] has the rules. The leader's service checks the objects that a request names.
+//! body is read. [`schema::calls`] has the rules. The leader's service checks the objects that a request names.
 
 use super::refuse;
 use super::roster::{Roster, Standing};
@@ -14,10 +14,11 @@ use crate::server::Running;
 use api::tokens::ADDRESS_HEADER;
 use axum::extract::Request;
 use axum::response::Response;
+use leader::{AdminRequest, Caller};
 use meta::access::AccessRefusal;
-use meta::{AdminRequest, Caller};
 use pki::{Certificate, Subject};
 use proto::{ErrorCode, NodeId};
+use schema::calls;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use tenancy::roles::Principal;
@@ -53,6 +54,8 @@ pub struct PeerInfo {
 struct Origin {
     caller: Caller,
     peer: Option<Arc<Peer>>,
+    /// The digest of the API token for which the request is made.
+    token: Option<[u8; 32]>,
     /// The first objects that the handler has passed to the leader, for the record of a denial.
     object: Arc<OnceLock<String>>,
 }
@@ -64,12 +67,12 @@ tokio::task_local! {
 impl Origin {
     /// Returns an anonymous origin.
     fn new(request: &Request, address: String) -> Origin {
-        let (caller, action) =
-            (tenancy::audit::ANONYMOUS.into(), tenancy::roles::grpc_action(request.uri().path()).into());
+        let (caller, action) = (tenancy::audit::ANONYMOUS.into(), calls::name(request.uri().path()).into());
         let entry = tenancy::audit::Entry { caller, address, action, ..Default::default() };
         Origin {
             caller: Caller { principal: Principal::Anonymous, entry },
             peer: None,
+            token: None,
             object: Arc::default(),
         }
     }
@@ -79,21 +82,21 @@ impl Origin {
         self.caller.entry.caller = format!("{account}@{host}");
         if let Some(name) = account.strip_prefix(TOKEN_PREFIX) {
             let token = roster.web.tokens.get(name).filter(|token| token.is_current(platform::wall_ms()));
-            let text = ["the token is not valid", "it is unknown, revoked or expired", "blockctl token list"];
-            let token = token.ok_or_else(|| refuse(ErrorCode::CERTIFICATE_REVOKED, text))?;
+            let token = token.ok_or_else(invalid_token)?;
+            self.token = Some(token.hash);
             self.caller.principal = Principal::Holder(token.rights.clone());
         }
         Ok(())
     }
 
-    /// Fails unless the table allows the call.
+    /// Fails unless the schema allows the call.
     fn authorize(&self) -> Result<(), Status> {
         let Caller { principal, entry: tenancy::audit::Entry { caller, action, .. } } = &self.caller;
         match principal {
-            _ if principal.may(action) => Ok(()),
+            _ if calls::allow(principal, action) => Ok(()),
             Principal::Anonymous => Err(anonymous()),
             // This is also what a client of a later release expects from a call that is too new.
-            _ if !tenancy::roles::table::lists(action) => {
+            _ if !calls::all().contains_key(action) => {
                 Err(Status::unimplemented(format!("unknown call {action:.80}")))
             }
             Principal::Holder(rights) => {
@@ -161,6 +164,34 @@ pub fn caller() -> Option<Caller> {
 /// Returns the rights of the current request's caller.
 pub fn principal() -> Principal {
     caller().map_or(Principal::Anonymous, |caller| caller.principal)
+}
+
+/// Runs `task` in the background on behalf of the current request's caller.
+pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+    tokio::spawn(ORIGIN.scope(ORIGIN.with(Origin::clone), task));
+}
+
+/// Fails if the caller's certificate or token has been revoked, replaced or has expired since its request arrived.
+pub fn check_again(roster: &Roster) -> Result<(), Status> {
+    let Origin { peer, token, caller, .. } = ORIGIN.with(Origin::clone);
+    if let Some(peer) = peer {
+        let has_lapsed = matches!(peer.subject, Subject::User(_))
+            && (peer.certificate.expires() < std::time::SystemTime::now()
+                || principal_of(&peer.subject, roster).as_ref() != Some(&caller.principal));
+        if has_lapsed || !matches!(roster.standing(&peer.subject, peer.key), Standing::Good) {
+            return Err(revoked(&peer.subject, roster));
+        }
+    }
+    let Some(hash) = token else { return Ok(()) };
+    match roster.web.valid_token(&hash, platform::wall_ms()) {
+        Some((_, token)) if Principal::Holder(token.rights.clone()) == caller.principal => Ok(()),
+        _ => Err(invalid_token()),
+    }
+}
+
+fn invalid_token() -> Status {
+    let text = ["the token is not valid", "it is unknown, revoked or expired", "blockctl token list"];
+    refuse(ErrorCode::CERTIFICATE_REVOKED, text)
 }
 
 /// Returns the TLS client of the current request.
@@ -271,7 +302,7 @@ impl Gate {
         let roster = self.driver.roster();
         match (roster.standing(&peer.subject, peer.key), &peer.subject) {
             (Standing::Good, user @ Subject::User(_)) => {
-                principal_of(user, &roster).is_some_and(|user| user.may("Metad"))
+                principal_of(user, &roster).is_some_and(|user| calls::allow(&user, "Metad"))
             }
             (Standing::Good, _) => true,
             (Standing::Unknown, Subject::Metad(_)) => self.leadership.check().is_err(),
@@ -282,8 +313,8 @@ impl Gate {
     /// Replaces the anonymous caller in `origin` by the holder of the certificate, or by the account for which another
     /// metad has forwarded the request.
     fn authenticate(&self, request: &Request, origin: &mut Origin) -> Result<(), Status> {
-        let (path, action) = (request.uri().path(), tenancy::roles::grpc_action(request.uri().path()));
-        let Some(peer) = origin.peer.clone().filter(|_| !Principal::Anonymous.may(action)) else {
+        let (path, action) = (request.uri().path(), calls::name(request.uri().path()));
+        let Some(peer) = origin.peer.clone().filter(|_| !calls::allow(&Principal::Anonymous, action)) else {
             return Ok(());
         };
         // In this order, the roster of a leader is at least as new as its leadership.

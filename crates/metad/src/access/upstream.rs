@@ -14,7 +14,7 @@ use api::enroll::{CREDENTIAL_FILE, RENEW_INTERVAL};
 use api::error::{detail, not_leader};
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::enrollment_service_client::EnrollmentServiceClient;
-use api::v1::{Certificates, MetadMember, RecordAuditRequest, RenewRequest};
+use api::v1::{MetadMember, RecordAuditRequest, RenewRequest};
 use axum::body::{Body, Bytes};
 use axum::http::request::Parts;
 use axum::response::Response;
@@ -80,7 +80,7 @@ pub fn issue_own(
 ) -> Result<Credential, Status> {
     let (hosts, expires) = (Vec::from_iter(normalize(hosts)), SystemTime::now() + lifetime);
     let certificates = roster.issue(Subject::Metad(id), &key.public_key(), &hosts, expires)?;
-    certificates.with_key(key.clone()).map_err(internal)
+    api::enroll::credential(&certificates, key.clone()).map_err(internal)
 }
 
 /// Returns the redirect in a response, if it is one.
@@ -219,7 +219,7 @@ impl Upstream {
     /// Asks the leader once for new certificates and for the current voters.
     pub async fn renew(&self) -> Result<(), Status> {
         let credential = self.transport.tls.credential();
-        let current = Some(Certificates::of(&credential));
+        let current = Some(api::enroll::certificates_of(&credential));
         let Advertised { address, dashboard, hosts } = self.own.clone();
         let request = RenewRequest { current, hosts, address, dashboard };
         let call = self.call(|channel| {
@@ -230,7 +230,9 @@ impl Upstream {
             tokio::time::timeout(CALL_TIMEOUT, call).await.map_err(|_| not_leader(None))??.into_inner();
         self.set_voters(&response.members);
         match response.certificates {
-            Some(new) => self.install(new.with_key(credential.key().clone()).map_err(internal)?).await,
+            Some(new) => {
+                self.install(api::enroll::credential(&new, credential.key().clone()).map_err(internal)?).await
+            }
             None => Ok(()),
         }
     }

@@ -7,8 +7,9 @@ use crate::rpc::dry_run;
 use crate::rpc::members::Members;
 use crate::rpc::node::shutting_down;
 use api::v1;
-use meta::keys::{KeyOp, KeyView};
-use meta::{AdminRequest, MetaState};
+use leader::AdminRequest;
+use meta::MetaState;
+use meta::keys::KeyOp;
 use proto::ErrorCode;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::keys::{DataKeyId, WrappedKey};
@@ -94,12 +95,7 @@ impl ClusterRpc {
     }
 
     pub(crate) async fn keys(&self) -> Result<Response<v1::Keys>, Status> {
-        let describe = |KeyView { id, wrapping_key, needed_by }| v1::DataKey {
-            id: id.to_string(),
-            wrapping_key: wrapping_key.unwrap_or_default(),
-            needed_by,
-        };
-        let keys = self.read_keys(MetaState::key_views).await?.into_iter().map(describe).collect();
+        let keys = self.read_keys(MetaState::key_views).await?;
         Ok(Response::new(v1::Keys { keys, metads: check(&self.members, true).await }))
     }
 
@@ -135,10 +131,7 @@ impl ClusterRpc {
     pub(crate) async fn export(&self) -> Result<Response<v1::KeyExport>, Status> {
         let export = self.read_keys(|state| {
             let stored = state.wrapped_keys();
-            let views = state.key_views().into_iter();
-            let text = keys::export::write(
-                views.filter_map(|view| Some((stored.get(&view.id)?.clone(), view.needed_by))),
-            );
+            let text = keys::export::write(stored.iter().map(|(id, key)| (key.clone(), state.needing(*id))));
             v1::KeyExport { text, keys: stored.len() as u64 }
         });
         export.await.map(Response::new)

@@ -4,7 +4,8 @@
 //! measurement of the volume's current contents decides.
 
 use crate::rpc::members::Members;
-use meta::{AdminRequest, AdminResponse, MetaState};
+use leader::AdminRequest;
+use meta::{AdminResponse, MetaState};
 use proto::limits::{VOLUME_SIZE_MAX, VOLUME_SIZE_STEP};
 use proto::{RequestId, VolumeId};
 use std::collections::BTreeMap;
@@ -57,7 +58,7 @@ async fn measure(members: &Members, name: &str) -> Option<u64> {
         AdminRequest::VolumeSpace { name: name.into(), request: RequestId(platform::random_u128().ok()?) };
     for _ in 0..POLLS_MAX {
         match members.driver.handle_admin_request(None, None, request.clone()).await.ok()?? {
-            Ok(AdminResponse::Space(space)) if space.finished => return Some(space.head.referenced),
+            Ok(AdminResponse::Space(space)) if space.finished => return Some(space.referenced),
             Ok(_) => tokio::time::sleep(POLL_INTERVAL).await,
             Err(_) => break,
         }

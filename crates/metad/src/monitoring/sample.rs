@@ -1,15 +1,13 @@
 //! Builds the cluster's status and its samples on the leader.
 
 use super::{Observer, locked};
-use crate::rpc::convert;
-use crate::rpc::internal;
+use crate::rpc::execute::Content;
 use crate::rpc::members::Members;
 use crate::rpc::node::shutting_down;
-use api::v1::{ClusterSample, ClusterStatus};
+use api::v1::{self, ClusterSample, ClusterStatus};
+use leader::AdminRequest;
 use meta::event::EventKind;
 use meta::pools::PoolRequest;
-use meta::view::ClusterView;
-use meta::{AdminRequest, AdminResponse};
 use platform::wall_ms;
 use std::time::{Duration, Instant};
 use tonic::Status;
@@ -41,16 +39,20 @@ impl Cached {
 }
 
 /// Reads from the leader's service, without confirming the leadership with a quorum.
-async fn ask(members: &Members, request: AdminRequest) -> Result<AdminResponse, Status> {
+async fn ask<T: Content>(members: &Members, request: AdminRequest) -> Result<T, Status> {
     match members.driver.handle_admin_request(None, None, request).await.map_err(shutting_down)? {
-        Some(response) => response.map_err(|refusal| crate::rpc::cluster::refused(&refusal)),
+        Some(response) => response.map_err(|refusal| crate::rpc::cluster::refused(&refusal)).and_then(T::of),
         None => Err(api::error::not_leader(None)),
     }
 }
 
 impl Observer {
     /// Completes the status of the replicated state with the health of the metads, the nodes' reports and the backups.
-    pub async fn status(&self, members: &Members, view: ClusterView) -> Result<ClusterStatus, Status> {
+    pub async fn status(
+        &self,
+        members: &Members,
+        mut status: ClusterStatus,
+    ) -> Result<ClusterStatus, Status> {
         let backups = self.backup_checks(members).await?;
         let (roster, (mut checks, metads_survive)) = (members.driver.roster(), members.health(wall_ms()));
         let names = roster.nodes.iter().map(|(id, (name, _))| (id.0, name.as_str()));
@@ -64,8 +66,15 @@ impl Observer {
         if crate::access::gate::principal().project().is_some() {
             checks.clear();
         }
-        let status = convert::status(view, members.show(), (checks, metads_survive));
-        Ok(ClusterStatus { metads: members.issuer.enrolled(&roster), ..status })
+        checks.append(&mut status.checks);
+        Ok(ClusterStatus {
+            health: checks.iter().map(|check| check.health).fold(status.health, i32::max),
+            checks,
+            survives_one_node: status.survives_one_node && metads_survive,
+            metad: Some(members.show()),
+            metads: members.issuer.enrolled(&roster),
+            ..status
+        })
     }
 
     /// Returns a recent sample.
@@ -104,16 +113,10 @@ impl Observer {
     /// Also returns the CPU time that the process has used meanwhile. The elapsed time would be mostly waiting.
     async fn take_sample(&self, members: &Members) -> Result<(ClusterSample, Duration), Status> {
         let cpu_before = platform::process::cpu_time();
-        let (AdminResponse::Cluster(view), AdminResponse::Nodes(nodes), AdminResponse::Drives(drives)) = (
-            ask(members, AdminRequest::ClusterStatus).await?,
-            ask(members, AdminRequest::NodeList).await?,
-            ask(members, AdminRequest::DriveList).await?,
-        ) else {
-            return Err(internal("unexpected response from the metadata service"));
-        };
-        let AdminResponse::Jobs(jobs) = ask(members, AdminRequest::JobList).await? else {
-            return Err(internal("unexpected response from the metadata service"));
-        };
+        let status = ask(members, AdminRequest::ClusterStatus).await?;
+        let nodes: Vec<v1::Node> = ask(members, AdminRequest::NodeList).await?;
+        let drives: Vec<v1::Drive> = ask(members, AdminRequest::DriveList).await?;
+        let jobs = ask(members, AdminRequest::JobList).await?;
         let stored = self.space().by_pool(&members.driver).await.map_err(shutting_down)?;
         let growth_per_day = *locked(&self.growth_per_day);
         let read = members.driver.read(move |state| {
@@ -129,16 +132,13 @@ impl Observer {
             (totals, state.header().last_event, failed.map(|event| event.at_ms))
         });
         let (totals, last_event, snapshot_failed_ms) = read.await.map_err(shutting_down)?;
-        let nodes: Vec<_> = nodes.into_iter().map(convert::node).collect();
-        let drives: Vec<_> = drives.into_iter().map(convert::drive).collect();
+        let views: Vec<v1::Pool> = ask(members, AdminRequest::Pools(PoolRequest::List)).await?;
         let mut pools = Vec::new();
-        if let AdminResponse::Pools(views) = ask(members, AdminRequest::Pools(PoolRequest::List)).await?
-            && views.len() > 1
-        {
+        if views.len() > 1 {
             pools =
                 crate::rpc::pools::describe(&members.driver, self.space(), views, &nodes, &drives).await?;
         }
-        let status = self.status(members, *view).await?;
+        let status = self.status(members, status).await?;
         let records = self.backup_records(members).await?;
         let sample = ClusterSample {
             time_ms: wall_ms(),
@@ -146,7 +146,7 @@ impl Observer {
             pools,
             metads: status.metads.iter().map(|metad| members.issuer.sample_of(metad.clone())).collect(),
             status: Some(status),
-            jobs: jobs.into_iter().map(convert::job).collect(),
+            jobs,
             last_event,
             snapshot_failed_ms,
             records,

@@ -1,15 +1,13 @@
-//! Converts the requests and responses for projects, classes and properties. `catalog.proto` documents them.
+//! Converts the requests for projects, classes and properties. `catalog.proto` documents them.
 
-use super::cluster::{refused, unexpected};
+use super::cluster::refused;
 use api::v1;
-use meta::catalog::{
-    CatalogRequest, Config, DefinitionView, Edits, Owner, PropertyView, WriteMode, property,
-};
-use meta::{AdminRequest, AdminResponse};
-use std::collections::HashMap;
-use tonic::{Response, Status};
+use leader::AdminRequest;
+use meta::catalog::{CatalogRequest, Config, Edits, Owner, WriteMode, property};
+use std::collections::BTreeMap;
+use tonic::Status;
 
-fn edits(owner: Owner, properties: &HashMap<String, String>) -> Result<Edits, Status> {
+fn edits(owner: Owner, properties: &BTreeMap<String, String>) -> Result<Edits, Status> {
     let pairs = properties.iter().map(|(key, value)| (key.as_str(), value.as_str()));
     property::parse(owner, pairs).map_err(|refusal| refused(&refusal.into()))
 }
@@ -18,7 +16,7 @@ pub fn config(config: Option<&v1::VolumeConfig>) -> Result<Config, Status> {
     let Some(config) = config else { return Ok(Config::default()) };
     Ok(Config {
         properties: edits(Owner::Volume, &config.properties)?,
-        labels: config.labels.clone().into_iter().collect(),
+        labels: config.labels.clone(),
         remove_labels: config.remove_labels.iter().cloned().collect(),
         key: None,
     })
@@ -40,21 +38,4 @@ pub fn delete(owner: Owner, request: &v1::DeleteDefinitionRequest) -> AdminReque
 
 pub fn list(owner: Owner) -> AdminRequest {
     AdminRequest::Catalog(CatalogRequest::List { owner })
-}
-
-pub fn definitions(response: AdminResponse) -> Result<Response<v1::Definitions>, Status> {
-    let AdminResponse::Definitions(all) = response else { return Err(unexpected(&response)) };
-    let property = |(key, value)| v1::PropertyValue { key, value, source: String::new() };
-    let definition = |DefinitionView { name, properties, preset, volumes, provisioned, .. }| {
-        let properties = properties.into_iter().map(property).collect();
-        v1::Definition { name, properties, preset, volumes, provisioned }
-    };
-    Ok(Response::new(v1::Definitions { definitions: all.into_iter().map(definition).collect() }))
-}
-
-pub fn properties(response: AdminResponse) -> Result<Response<v1::VolumeProperties>, Status> {
-    let AdminResponse::Properties(all) = response else { return Err(unexpected(&response)) };
-    let property =
-        |PropertyView { key, value, source }| v1::PropertyValue { key, value, source: source.to_string() };
-    Ok(Response::new(v1::VolumeProperties { properties: all.into_iter().map(property).collect() }))
 }

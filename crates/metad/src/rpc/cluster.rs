@@ -1,38 +1,40 @@
 //! Implements `ClusterService`, the admin API. `cluster.proto` documents the calls.
 //!
-//! Most handlers convert the request to a `meta::AdminRequest`, execute it on the leader, and convert the
-//! response.
+//! Most handlers convert the request to an [`AdminRequest`] and execute it on the leader, which responds with a message
+//! of the API.
 
 use super::backup::{Backups, PartStream};
 use super::catalog;
 use super::convert::{self, request_id};
+use super::execute::Content;
 use super::leadership::Leadership;
 use super::members::Members;
 use super::node::shutting_down;
-use super::policies;
+use super::watch::{self, Messages};
+
 use super::provisioning::NbdAddresses;
 use super::snapshots;
-use super::space;
-use super::stale;
+
 use crate::access::gate;
 use crate::driver::Driver;
 use crate::monitoring::settings;
 use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, Done};
+use leader::AdminRequest;
+use leader::admin::ShrinkOptions;
 use meta::access::AccessOp;
 use meta::access::web::WebOp;
-use meta::admin::ShrinkOptions;
 use meta::catalog::{CatalogRequest, Owner};
 use meta::provisioning::Action;
-use meta::view::StopImpactView;
-use meta::{AdminRefusal, AdminRequest, AdminResponse, Class, ClassChange};
+use meta::{AdminRefusal, AdminResponse, Class, ClassChange};
 use platform::wall_ms;
 use proto::error::{ErrorCode, Failure};
-use proto::{BranchId, ChunkIndex, DriveId, JobId, NodeId};
+use proto::{BranchId, ChunkIndex, DriveId, JobId, NodeId, VolumeId};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
 
+#[derive(Clone)]
 pub struct ClusterRpc {
     pub driver: Driver,
     pub leadership: Leadership,
@@ -63,52 +65,12 @@ pub fn unexpected(response: &AdminResponse) -> Status {
 }
 
 impl ClusterRpc {
-    /// If `name` is a host with a metad and no node, describes it as a node without volumes.
-    async fn witness_impact(&self, name: &str) -> Result<Option<StopImpactView>, Status> {
-        let nodes = match self.execute(&[], AdminRequest::NodeList).await? {
-            AdminResponse::Nodes(nodes) if nodes.iter().any(|node| node.name == name) => return Ok(None),
-            AdminResponse::Nodes(nodes) => nodes,
-            other => return Err(unexpected(&other)),
-        };
-        let in_maintenance = nodes.into_iter().filter(|node| node.maintenance_ms.is_some());
-        let roster = self.driver.roster();
-        Ok(roster.access.metads().values().find(|metad| metad.name == name).map(|metad| StopImpactView {
-            node: NodeId(0),
-            name: name.into(),
-            address: metad.address.clone(),
-            up: true,
-            impacts: Vec::new(),
-            single_copy: Vec::new(),
-            guests: Vec::new(),
-            in_maintenance: in_maintenance.map(|node| (node.name, node.address)).collect(),
-        }))
-    }
-
     async fn settings(&self) -> RpcResult<v1::Settings> {
-        match self.execute(&[], AdminRequest::SettingsGet).await? {
-            AdminResponse::Settings(all) => {
-                let settings = all.into_iter().map(|(key, value)| v1::Setting { key, value }).collect();
-                Ok(Response::new(v1::Settings { settings }))
-            }
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn snapshots(&self, id: &[u8], request: AdminRequest) -> RpcResult<v1::Snapshots> {
-        match self.execute(id, request).await? {
-            AdminResponse::Snapshots(all) => {
-                let snapshots = all.into_iter().map(snapshots::snapshot).collect();
-                Ok(Response::new(v1::Snapshots { snapshots }))
-            }
-            other => Err(unexpected(&other)),
-        }
+        Ok(Response::new(v1::Settings { settings: self.ask(AdminRequest::SettingsGet).await? }))
     }
 
     async fn job(&self, job: JobId) -> RpcResult<v1::Job> {
-        match self.execute(&[], AdminRequest::JobShow { job }).await? {
-            AdminResponse::Jobs(mut all) if all.len() == 1 => Ok(Response::new(convert::job(all.remove(0)))),
-            other => Err(unexpected(&other)),
-        }
+        self.ask_one(AdminRequest::JobShow { job }).await
     }
 
     /// Executes a request that starts a job.
@@ -132,27 +94,16 @@ impl ClusterRpc {
 
     /// Executes a request that results in a new volume.
     async fn create(&self, id: &[u8], request: AdminRequest) -> RpcResult<v1::VolumeCreated> {
-        match self.execute(id, request).await? {
-            AdminResponse::VolumeCreated { volume } => Ok(Response::new(v1::VolumeCreated { id: volume.0 })),
-            other => Err(unexpected(&other)),
-        }
+        Content::of(self.execute(id, request).await?).map(Response::new)
     }
 
     /// Executes a request that reports whether a condition is met.
     async fn check_condition(&self, id: &[u8], request: AdminRequest) -> RpcResult<v1::ConditionResponse> {
-        match self.execute(id, request).await? {
-            AdminResponse::ConditionMet(reached) => Ok(Response::new(v1::ConditionResponse { reached })),
-            other => Err(unexpected(&other)),
-        }
+        Content::of(self.execute(id, request).await?).map(Response::new)
     }
 
     async fn show_node_named(&self, node: String) -> RpcResult<v1::Node> {
-        match self.execute(&[], AdminRequest::NodeShow { node }).await? {
-            AdminResponse::Nodes(mut nodes) if nodes.len() == 1 => {
-                Ok(Response::new(convert::node(nodes.remove(0))))
-            }
-            other => Err(unexpected(&other)),
-        }
+        self.ask_one(AdminRequest::NodeShow { node }).await
     }
 }
 
@@ -246,12 +197,17 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn status(&self, _: Request<v1::StatusRequest>) -> RpcResult<v1::ClusterStatus> {
-        match self.execute(&[], AdminRequest::ClusterStatus).await? {
-            AdminResponse::Cluster(view) => {
-                self.members.observer.status(&self.members, *view).await.map(Response::new)
-            }
-            other => Err(unexpected(&other)),
-        }
+        let status = self.ask(AdminRequest::ClusterStatus).await?;
+        self.members.observer.status(&self.members, status).await.map(Response::new)
+    }
+
+    type WatchStatusStream = Messages<v1::ClusterStatus>;
+
+    async fn watch_status(
+        &self,
+        request: Request<v1::StatusRequest>,
+    ) -> RpcResult<Messages<v1::ClusterStatus>> {
+        self.watch(request.into_inner(), watch::EVERY_SECOND, |rpc, r| rpc.status(r), watch::for_ever).await
     }
 
     async fn get_config(&self, _: Request<v1::GetConfigRequest>) -> RpcResult<v1::Settings> {
@@ -266,14 +222,20 @@ impl ClusterService for ClusterRpc {
 
     async fn list_events(&self, request: Request<v1::ListEventsRequest>) -> RpcResult<v1::Events> {
         let args = request.into_inner();
-        let limit = usize::try_from(args.limit).unwrap_or(usize::MAX);
-        match self.execute(&[], AdminRequest::Events { after: args.after, limit }).await? {
-            AdminResponse::Events(events) => {
-                let events = events.into_iter().map(convert::event).collect();
-                Ok(Response::new(v1::Events { events }))
-            }
-            other => Err(unexpected(&other)),
+        let request = AdminRequest::Events { after: args.after, limit: args.limit as usize };
+        Ok(Response::new(v1::Events { events: self.ask(request).await? }))
+    }
+
+    type WatchEventsStream = Messages<v1::Events>;
+
+    async fn watch_events(&self, request: Request<v1::ListEventsRequest>) -> RpcResult<Messages<v1::Events>> {
+        let mut args = request.into_inner();
+        if args.limit == 0 {
+            self.leadership.confirm().await?;
+            let last = self.driver.read(|state| state.header().last_event).await.map_err(shutting_down)?;
+            args.after = args.after.max(last);
         }
+        self.watch(args, watch::ON_CHANGE, |rpc, r| rpc.list_events(r), watch::later_events).await
     }
 
     async fn list_records(&self, request: Request<v1::ListRecordsRequest>) -> RpcResult<v1::Records> {
@@ -319,6 +281,15 @@ impl ClusterService for ClusterRpc {
         self.members.observer.sample(&self.members).await.map(Response::new)
     }
 
+    type WatchSamplesStream = Messages<v1::ClusterSample>;
+
+    async fn watch_samples(
+        &self,
+        request: Request<v1::SampleRequest>,
+    ) -> RpcResult<Messages<v1::ClusterSample>> {
+        self.watch(request.into_inner(), watch::EVERY_REPORT, |rpc, r| rpc.sample(r), watch::for_ever).await
+    }
+
     async fn examine(&self, request: Request<v1::ExamineRequest>) -> RpcResult<v1::Examination> {
         self.leadership.check()?;
         // A node that counts as down may only be cut off from its peers, and can then explain why.
@@ -358,12 +329,7 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn list_nodes(&self, _: Request<v1::ListNodesRequest>) -> RpcResult<v1::Nodes> {
-        match self.execute(&[], AdminRequest::NodeList).await? {
-            AdminResponse::Nodes(nodes) => {
-                Ok(Response::new(v1::Nodes { nodes: nodes.into_iter().map(convert::node).collect() }))
-            }
-            other => Err(unexpected(&other)),
-        }
+        Ok(Response::new(v1::Nodes { nodes: self.ask(AdminRequest::NodeList).await? }))
     }
 
     async fn show_node(&self, request: Request<v1::ShowNodeRequest>) -> RpcResult<v1::Node> {
@@ -405,10 +371,7 @@ impl ClusterService for ClusterRpc {
 
     async fn list_versions(&self, _: Request<v1::ListVersionsRequest>) -> RpcResult<v1::Versions> {
         self.leadership.check()?;
-        match self.execute(&[], crate::versions::survey(&self.members).await).await? {
-            AdminResponse::Versions(view) => Ok(Response::new(crate::versions::convert(*view))),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(crate::versions::survey(&self.members).await).await.map(Response::new)
     }
 
     async fn set_maintenance(&self, request: Request<v1::SetMaintenanceRequest>) -> RpcResult<v1::Node> {
@@ -419,16 +382,23 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn check_stop(&self, request: Request<v1::CheckStopRequest>) -> RpcResult<v1::StopCheck> {
-        let node = request.into_inner().node;
-        let view = match self.witness_impact(&node).await? {
-            Some(view) => view,
-            None => match self.execute(&[], AdminRequest::NodeOkToStop { node }).await? {
-                AdminResponse::StopImpact(view) => *view,
-                other => return Err(unexpected(&other)),
-            },
+        let name = request.into_inner().node;
+        let nodes: Vec<v1::Node> = self.ask(AdminRequest::NodeList).await?;
+        let roster = self.driver.roster();
+        // A witness is a host with a metad and no node.
+        let witness = roster
+            .access
+            .metads()
+            .values()
+            .find(|metad| metad.name == name && nodes.iter().all(|node| node.name != name));
+        let check = match witness {
+            Some(_) => v1::StopCheck { name, up: true, ok: true, ..Default::default() },
+            None => self.ask(AdminRequest::NodeOkToStop { node: name }).await?,
         };
-        let metads = self.members.needed_for(&view).await;
-        Ok(Response::new(convert::stop(view, metads)))
+        let node = nodes.iter().find(|node| node.id == check.node);
+        let address = witness.map(|metad| &*metad.address).or(node.map(|node| &*node.data_address));
+        let metads = self.members.needed_for(&check.name, address.unwrap_or_default(), &nodes).await;
+        Ok(Response::new(v1::StopCheck { ok: check.ok && metads.is_empty(), metads, ..check }))
     }
 
     async fn add_drive(&self, request: Request<v1::AddDriveToNodeRequest>) -> RpcResult<Done> {
@@ -439,22 +409,11 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn list_drives(&self, _: Request<v1::ListDrivesRequest>) -> RpcResult<v1::Drives> {
-        match self.execute(&[], AdminRequest::DriveList).await? {
-            AdminResponse::Drives(drives) => {
-                Ok(Response::new(v1::Drives { drives: drives.into_iter().map(convert::drive).collect() }))
-            }
-            other => Err(unexpected(&other)),
-        }
+        Ok(Response::new(v1::Drives { drives: self.ask(AdminRequest::DriveList).await? }))
     }
 
     async fn show_drive(&self, request: Request<v1::ShowDriveRequest>) -> RpcResult<v1::Drive> {
-        let drive = DriveId(request.into_inner().drive);
-        match self.execute(&[], AdminRequest::DriveShow { drive }).await? {
-            AdminResponse::Drives(mut drives) if drives.len() == 1 => {
-                Ok(Response::new(convert::drive(drives.remove(0))))
-            }
-            other => Err(unexpected(&other)),
-        }
+        self.ask_one(AdminRequest::DriveShow { drive: DriveId(request.into_inner().drive) }).await
     }
 
     async fn drain_drive(&self, request: Request<v1::DrainDriveRequest>) -> RpcResult<v1::DrainResponse> {
@@ -522,29 +481,21 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn list_volumes(&self, _: Request<v1::ListVolumesRequest>) -> RpcResult<v1::Volumes> {
-        match self.execute(&[], AdminRequest::VolumeList).await? {
-            AdminResponse::Volumes(lines) => {
-                let space = self.members.observer.space();
-                let volumes = self.driver.read(move |state| {
-                    let summary = |line: meta::view::VolumeListEntry| v1::VolumeSummary {
-                        used: space.of_volume(state, line.volume),
-                        ..convert::line(line)
-                    };
-                    lines.into_iter().map(summary).collect()
-                });
-                Ok(Response::new(v1::Volumes { volumes: volumes.await.map_err(shutting_down)? }))
-            }
-            other => Err(unexpected(&other)),
-        }
+        let mut volumes: Vec<v1::VolumeSummary> = self.ask(AdminRequest::VolumeList).await?;
+        volumes.sort_by(|a, b| a.name.cmp(&b.name));
+        let space = self.members.observer.space();
+        let measured = self.driver.read(move |state| {
+            volumes.iter_mut().for_each(|volume| volume.used = space.of_volume(state, VolumeId(volume.id)));
+            v1::Volumes { volumes }
+        });
+        measured.await.map(Response::new).map_err(shutting_down)
     }
 
     async fn show_volume(&self, request: Request<v1::ShowVolumeRequest>) -> RpcResult<v1::VolumeDetail> {
         let args = request.into_inner();
-        let view = match self.execute(&[], AdminRequest::VolumeShow { name: args.name }).await? {
-            AdminResponse::Volume(view) => *view,
-            other => return Err(unexpected(&other)),
-        };
-        let (branch, volume, space) = (view.branch, view.volume, self.members.observer.space());
+        let view: v1::Volume = self.ask(AdminRequest::VolumeShow { name: args.name }).await?;
+        let (branch, volume) = (BranchId(view.branch), VolumeId(view.id));
+        let space = self.members.observer.space();
         let end = args.first_chunk.saturating_add(args.chunk_limit.min(CHUNKS_MAX)).min(view.chunks);
         let chunks = self.driver.read(move |state| {
             let one = |i| state.configuration(branch, i).map(|c| convert::chunk(state, i, &c));
@@ -554,23 +505,18 @@ impl ClusterService for ClusterRpc {
             )
         });
         let (chunks, used) = chunks.await.map_err(shutting_down)?;
-        Ok(Response::new(v1::VolumeDetail {
-            volume: Some(v1::Volume { used, ..convert::volume(view) }),
-            chunks,
-        }))
+        Ok(Response::new(v1::VolumeDetail { volume: Some(v1::Volume { used, ..view }), chunks }))
     }
 
     async fn wait_volume(&self, request: Request<v1::WaitVolumeRequest>) -> RpcResult<v1::ConditionResponse> {
         let args = request.into_inner();
-        let state = meta::view::WaitFor::parse(&args.state).ok_or_else(|| {
-            let failure = Failure::new(
-                ErrorCode::UNKNOWN_VOLUME_STATE,
-                format!("unknown volume state \"{}\"", args.state),
-            )
-            .cause("the valid states are ready, healthy, attached, detached and deleted")
-            .fix(format!("blockctl volume wait {} --state healthy", args.name));
-            api::error::refusal(failure)
-        })?;
+        let state =
+            Some(args.state()).filter(|state| *state != v1::WaitFor::Unspecified).ok_or_else(|| {
+                let failure = Failure::new(ErrorCode::UNKNOWN_VOLUME_STATE, "unknown volume state")
+                    .cause("the valid states are ready, healthy, attached, detached and deleted")
+                    .fix(format!("blockctl volume wait {} --state healthy", args.name));
+                api::error::refusal(failure)
+            })?;
         let deadline = Instant::now() + Duration::from_millis(args.timeout_ms.into()).min(WAIT_MAX);
         let op = AdminRequest::VolumeWait { name: args.name, state };
         loop {
@@ -615,8 +561,8 @@ impl ClusterService for ClusterRpc {
         &self,
         request: Request<v1::GetPropertiesRequest>,
     ) -> RpcResult<v1::VolumeProperties> {
-        let request = CatalogRequest::Properties { name: request.into_inner().name };
-        catalog::properties(self.execute(&[], AdminRequest::Catalog(request)).await?)
+        let request = AdminRequest::Catalog(CatalogRequest::Properties { name: request.into_inner().name });
+        Ok(Response::new(v1::VolumeProperties { properties: self.ask(request).await? }))
     }
 
     async fn set_project(&self, request: Request<v1::SetDefinitionRequest>) -> RpcResult<Done> {
@@ -627,8 +573,8 @@ impl ClusterService for ClusterRpc {
         self.perform(&request.get_ref().request_id, catalog::delete(Owner::Project, request.get_ref())).await
     }
 
-    async fn list_projects(&self, _: Request<v1::ListDefinitionsRequest>) -> RpcResult<v1::Definitions> {
-        catalog::definitions(self.execute(&[], catalog::list(Owner::Project)).await?)
+    async fn list_projects(&self, _: Request<v1::ListDefinitionsRequest>) -> RpcResult<v1::Projects> {
+        Ok(Response::new(v1::Projects { definitions: self.ask(catalog::list(Owner::Project)).await? }))
     }
 
     async fn set_class(&self, request: Request<v1::SetDefinitionRequest>) -> RpcResult<Done> {
@@ -639,8 +585,8 @@ impl ClusterService for ClusterRpc {
         self.perform(&request.get_ref().request_id, catalog::delete(Owner::Class, request.get_ref())).await
     }
 
-    async fn list_classes(&self, _: Request<v1::ListDefinitionsRequest>) -> RpcResult<v1::Definitions> {
-        catalog::definitions(self.execute(&[], catalog::list(Owner::Class)).await?)
+    async fn list_classes(&self, _: Request<v1::ListDefinitionsRequest>) -> RpcResult<v1::Classes> {
+        Ok(Response::new(v1::Classes { definitions: self.ask(catalog::list(Owner::Class)).await? }))
     }
 
     async fn migrate_volume(
@@ -678,27 +624,12 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn list_orphans(&self, _: Request<v1::ListOrphansRequest>) -> RpcResult<v1::OrphanList> {
-        let drives = match self.execute(&[], AdminRequest::OrphanList).await? {
-            AdminResponse::Orphans(all) => all.into_iter().map(convert::orphan).collect(),
-            other => return Err(unexpected(&other)),
-        };
-        match self.execute(&[], AdminRequest::FoundList).await? {
-            AdminResponse::Found(all) => {
-                let found = all.into_iter().map(convert::found).collect();
-                Ok(Response::new(v1::OrphanList { drives, found }))
-            }
-            other => Err(unexpected(&other)),
-        }
+        let drives = self.ask(AdminRequest::OrphanList).await?;
+        Ok(Response::new(v1::OrphanList { drives, found: self.ask(AdminRequest::FoundList).await? }))
     }
 
     async fn list_trash(&self, _: Request<v1::ListTrashRequest>) -> RpcResult<v1::Trash> {
-        match self.execute(&[], AdminRequest::TrashList).await? {
-            AdminResponse::Trash(all) => {
-                let volumes = all.into_iter().map(convert::trashed).collect();
-                Ok(Response::new(v1::Trash { volumes }))
-            }
-            other => Err(unexpected(&other)),
-        }
+        Ok(Response::new(v1::Trash { volumes: self.ask(AdminRequest::TrashList).await? }))
     }
 
     async fn restore_volume(
@@ -725,10 +656,7 @@ impl ClusterService for ClusterRpc {
         &self,
         request: Request<v1::PlanAcceptStaleRequest>,
     ) -> RpcResult<v1::StalePlan> {
-        match self.execute(&[], AdminRequest::VolumeStalePlan { name: request.into_inner().name }).await? {
-            AdminResponse::StalePlan(plan) => Ok(Response::new(stale::plan(*plan))),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(AdminRequest::VolumeStalePlan { name: request.into_inner().name }).await.map(Response::new)
     }
 
     async fn accept_stale(&self, request: Request<v1::AcceptStaleRequest>) -> RpcResult<Done> {
@@ -737,20 +665,15 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn create_policy(&self, request: Request<v1::CreatePolicyRequest>) -> RpcResult<Done> {
-        let args = request.into_inner();
-        let id = args.request_id.clone();
-        self.perform(&id, policies::create(args)).await
+        let v1::CreatePolicyRequest { name, schedules, jitter_ms, retention, request_id } =
+            request.into_inner();
+        let retention = retention.unwrap_or_default().into();
+        self.perform(&request_id, AdminRequest::PolicyCreate { name, schedules, jitter_ms, retention }).await
     }
 
     async fn list_policies(&self, request: Request<v1::ListPoliciesRequest>) -> RpcResult<v1::Policies> {
         let name = non_empty(request.into_inner().name);
-        match self.execute(&[], AdminRequest::PolicyList { name }).await? {
-            AdminResponse::Policies(all) => {
-                let policies = all.into_iter().map(policies::policy).collect();
-                Ok(Response::new(v1::Policies { policies }))
-            }
-            other => Err(unexpected(&other)),
-        }
+        Ok(Response::new(v1::Policies { policies: self.ask(AdminRequest::PolicyList { name }).await? }))
     }
 
     async fn delete_policy(&self, request: Request<v1::DeletePolicyRequest>) -> RpcResult<Done> {
@@ -759,9 +682,12 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn attach_policy(&self, request: Request<v1::AttachPolicyRequest>) -> RpcResult<Done> {
-        let args = request.into_inner();
-        let id = args.request_id.clone();
-        self.perform(&id, policies::attach(args)).await
+        let v1::AttachPolicyRequest { name, volume, detach, request_id } = request.into_inner();
+        let op = match detach {
+            true => AdminRequest::PolicyDetach { name, volume },
+            false => AdminRequest::PolicyAttach { name, volume },
+        };
+        self.perform(&request_id, op).await
     }
 
     async fn grant_volume(&self, request: Request<v1::GrantVolumeRequest>) -> RpcResult<Done> {
@@ -775,9 +701,9 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> RpcResult<Done> {
-        let args = request.into_inner();
-        let id = args.request_id.clone();
-        self.perform(&id, policies::quota(args)).await
+        let v1::SetQuotaRequest { name, snapshots, manual_only, request_id } = request.into_inner();
+        let quota = snapshots.map(|max| meta::model::Quota { max, manual_only });
+        self.perform(&request_id, AdminRequest::VolumeQuota { name, quota }).await
     }
 
     async fn verify_volume(&self, request: Request<v1::VerifyVolumeRequest>) -> RpcResult<v1::Verification> {
@@ -786,12 +712,7 @@ impl ClusterService for ClusterRpc {
             .ok_or_else(|| Status::invalid_argument("a request id is required"))?;
         // Bypass deduplication. A retry must reach the node again, which recognizes it by its id.
         let request = AdminRequest::VolumeVerify { name: args.name, request: id, repair: args.repair };
-        match self.execute(&[], request).await? {
-            AdminResponse::Verification { status, nodes } => {
-                Ok(Response::new(convert::verification(status, &nodes)))
-            }
-            other => Err(unexpected(&other)),
-        }
+        self.ask(request).await.map(Response::new)
     }
 
     async fn measure_volume(&self, request: Request<v1::MeasureVolumeRequest>) -> RpcResult<v1::VolumeSpace> {
@@ -799,10 +720,7 @@ impl ClusterService for ClusterRpc {
         let id = request_id(&args.request_id)?
             .ok_or_else(|| Status::invalid_argument("a request id is required"))?;
         // Bypass deduplication, because a retry polls for progress.
-        match self.execute(&[], AdminRequest::VolumeSpace { name: args.name, request: id }).await? {
-            AdminResponse::Space(view) => Ok(Response::new(space::space(*view))),
-            other => Err(unexpected(&other)),
-        }
+        self.ask(AdminRequest::VolumeSpace { name: args.name, request: id }).await.map(Response::new)
     }
 
     async fn flatten_volume(&self, request: Request<v1::FlattenVolumeRequest>) -> RpcResult<v1::Job> {
@@ -811,16 +729,24 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn list_jobs(&self, _: Request<v1::ListJobsRequest>) -> RpcResult<v1::Jobs> {
-        match self.execute(&[], AdminRequest::JobList).await? {
-            AdminResponse::Jobs(all) => {
-                Ok(Response::new(v1::Jobs { jobs: all.into_iter().map(convert::job).collect() }))
-            }
-            other => Err(unexpected(&other)),
-        }
+        Ok(Response::new(v1::Jobs { jobs: self.ask(AdminRequest::JobList).await? }))
     }
 
     async fn show_job(&self, request: Request<v1::ShowJobRequest>) -> RpcResult<v1::Job> {
         self.job(JobId(request.into_inner().id)).await
+    }
+
+    type WatchJobsStream = Messages<v1::Jobs>;
+
+    async fn watch_jobs(&self, request: Request<v1::ListJobsRequest>) -> RpcResult<Messages<v1::Jobs>> {
+        self.watch(request.into_inner(), watch::ON_CHANGE, |rpc, r| rpc.list_jobs(r), watch::for_ever).await
+    }
+
+    type WatchJobStream = Messages<v1::Job>;
+
+    async fn watch_job(&self, request: Request<v1::ShowJobRequest>) -> RpcResult<Messages<v1::Job>> {
+        let until_end = |request, job: &v1::Job| (!job.has_ended()).then_some(request);
+        self.watch(request.into_inner(), watch::ON_CHANGE, |rpc, r| rpc.show_job(r), until_end).await
     }
 
     async fn cancel_job(&self, request: Request<v1::CancelJobRequest>) -> RpcResult<Done> {
@@ -834,7 +760,8 @@ impl ClusterService for ClusterRpc {
     ) -> RpcResult<v1::Snapshots> {
         let args = request.into_inner();
         let id = args.request_id.clone();
-        self.snapshots(&id, snapshots::create(args)?).await
+        let snapshots = Content::of(self.execute(&id, snapshots::create(args)?).await?)?;
+        Ok(Response::new(v1::Snapshots { snapshots }))
     }
 
     async fn publish_volume(&self, request: Request<v1::PublishVolumeRequest>) -> RpcResult<Done> {
@@ -870,10 +797,7 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn describe_storage(&self, _: Request<v1::DescribeStorageRequest>) -> RpcResult<v1::Storage> {
-        let nodes = match self.execute(&[], AdminRequest::NodeList).await? {
-            AdminResponse::Nodes(nodes) => nodes,
-            other => return Err(unexpected(&other)),
-        };
+        let nodes = self.ask(AdminRequest::NodeList).await?;
         let full_percent =
             self.driver.read(|state| state.settings().full_percent).await.map_err(shutting_down)?;
         Ok(Response::new(self.nbd_addresses.describe(nodes, full_percent)))
@@ -881,14 +805,11 @@ impl ClusterService for ClusterRpc {
 
     async fn list_snapshots(&self, request: Request<v1::ListSnapshotsRequest>) -> RpcResult<v1::Snapshots> {
         let volume = non_empty(request.into_inner().volume);
-        self.snapshots(&[], AdminRequest::SnapshotList { volume }).await
+        Ok(Response::new(v1::Snapshots { snapshots: self.ask(AdminRequest::SnapshotList { volume }).await? }))
     }
 
     async fn show_snapshot(&self, request: Request<v1::ShowSnapshotRequest>) -> RpcResult<v1::Snapshot> {
-        let name = snapshots::name(request.into_inner().name)?;
-        let mut found = self.snapshots(&[], AdminRequest::SnapshotShow { name }).await?.into_inner();
-        let snapshot = found.snapshots.pop().map(Response::new);
-        snapshot.ok_or_else(|| Status::internal("the metadata service returned no snapshot"))
+        self.ask_one(AdminRequest::SnapshotShow { name: snapshots::name(request.into_inner().name)? }).await
     }
 
     async fn rename_snapshot(&self, request: Request<v1::RenameSnapshotRequest>) -> RpcResult<Done> {
@@ -913,7 +834,7 @@ impl ClusterService for ClusterRpc {
 
     async fn label_snapshot(&self, request: Request<v1::LabelSnapshotRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        let (set, remove) = (snapshots::labels(args.set), args.remove.into_iter().collect());
+        let (set, remove) = (args.set, args.remove.into_iter().collect());
         let name = snapshots::name(args.name)?;
         self.perform(&args.request_id, AdminRequest::SnapshotLabel { name, set, remove }).await
     }

@@ -243,7 +243,7 @@ impl LocalService for LocalRpc {
         let v1::MetadRequest { relay_to, with_log } = request.into_inner();
         let Some(Running { members, .. }) = self.running() else {
             let (address, role, version) =
-                (self.0.own.address.clone(), "unenrolled".into(), crate::VERSION.into());
+                (self.0.own.address.clone(), v1::MetadRole::Unenrolled.into(), crate::VERSION.into());
             return Ok(Response::new(v1::MetadInfo { address, role, version, ..Default::default() }));
         };
         if !relay_to.is_empty() {
@@ -253,7 +253,7 @@ impl LocalService for LocalRpc {
             return response.map_err(|status| Status::unavailable(api::error::root_cause(&status)));
         }
         let mut info = members.describe(with_log);
-        if info.role == "standby" {
+        if info.role() == v1::MetadRole::Standby {
             (info.members, info.last_log) = (members.upstream.voters(), 0);
         }
         Ok(Response::new(info))

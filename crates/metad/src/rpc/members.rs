@@ -3,7 +3,6 @@
 //! Every new member is contacted first to verify its id and cluster, because a wrong member could cost the
 //! group its quorum.
 
-use super::convert;
 use super::dry_run;
 use super::leadership::Leadership;
 use super::quorum::{self, Peer};
@@ -14,6 +13,7 @@ use crate::driver::Driver;
 use crate::monitoring::Observer;
 use crate::raft::network::{Transport, cluster_bytes};
 use crate::raft::types::{MetadId, Metrics, Raft};
+use api::v1::MetadRole;
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::{HealthCheck, MetadInfo, MetadMember, MetadRequest};
 use meta::access::{AccessEvent, AccessOp, AccessRefusal};
@@ -110,12 +110,12 @@ impl Members {
     pub fn show(&self) -> MetadInfo {
         let metrics: Metrics = self.leadership.metrics();
         let role = match metrics.state {
-            _ if metrics.membership_config.membership().get_node(&self.id).is_none() => "standby",
-            ServerState::Leader => "leader",
-            ServerState::Follower => "follower",
-            ServerState::Candidate => "candidate",
-            ServerState::Learner => "learner",
-            ServerState::Shutdown => "shutdown",
+            _ if metrics.membership_config.membership().get_node(&self.id).is_none() => MetadRole::Standby,
+            ServerState::Leader => MetadRole::Leader,
+            ServerState::Follower => MetadRole::Follower,
+            ServerState::Candidate => MetadRole::Candidate,
+            ServerState::Learner => MetadRole::Learner,
+            ServerState::Shutdown => MetadRole::Shutdown,
         };
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<MetadId> = membership.voter_ids().collect();
@@ -159,9 +159,10 @@ impl Members {
 
     /// Like [`Members::show`], with the large fields that only the `Metad` call returns.
     pub fn describe(&self, with_log: bool) -> MetadInfo {
-        let with_log = with_log && crate::access::gate::principal().may(tenancy::roles::table::READ_LOG);
+        let with_log = with_log && crate::access::gate::principal().may(tenancy::roles::privileges::READ_LOG);
         let log = with_log.then(platform::logging::recent).unwrap_or_default();
-        let keys = crate::access::gate::principal().may("ListKeys").then(|| self.keys.describe());
+        let keys =
+            schema::calls::allow(&crate::access::gate::principal(), "ListKeys").then(|| self.keys.describe());
         MetadInfo { log, keys, authorities_pem: self.authorities_pem(), ..self.show() }
     }
 
@@ -192,9 +193,8 @@ impl Members {
             } else {
                 self.transport.state_dirs.of_peer(*id)
             };
-            let check =
-                space.and_then(|space| meta::view::HealthCheck::of_state_dir(&format!("metad {id}"), space));
-            checks.extend(check.map(convert::check));
+            let check = space.and_then(|space| leader::state_dir_check(&format!("metad {id}"), space));
+            checks.extend(check);
         }
         checks.extend(self.keys.health());
         (checks, survives)
@@ -203,7 +203,7 @@ impl Members {
     /// Returns the metads that share a machine with the node to be stopped and that the quorum depends on.
     ///
     /// Each member is contacted now, because one that was stopped a moment ago is not reported as down yet.
-    pub async fn needed_for(&self, stop: &meta::view::StopImpactView) -> Vec<MetadId> {
+    pub async fn needed_for(&self, name: &str, address: &str, nodes: &[api::v1::Node]) -> Vec<MetadId> {
         let metrics: Metrics = self.leadership.metrics();
         let mut peers = self.peers(&metrics);
         let responses =
@@ -215,12 +215,14 @@ impl Members {
                 || quorum::is_same_host(&peer.address, address)
         };
         for peer in peers.values_mut() {
-            let may_stop = stop.in_maintenance.iter().any(|(name, address)| is_on(peer, name, address));
+            let may_stop = nodes.iter().any(|node| {
+                node.maintenance && node.name != name && is_on(peer, &node.name, &node.data_address)
+            });
             if may_stop || responses[&peer.id].is_none() {
                 peer.unresponsive = Some(Duration::ZERO);
             }
         }
-        quorum::needed(|peer| is_on(peer, &stop.name, &stop.address), voter_sets(&metrics), &peers)
+        quorum::needed(|peer| is_on(peer, name, address), voter_sets(&metrics), &peers)
     }
 
     /// Like [`Members::contact`] for all metads, including the standbys, which can become voters at any time.

@@ -9,20 +9,19 @@ mod catalog;
 pub mod cluster;
 pub mod convert;
 pub mod dry_run;
-mod execute;
+pub mod execute;
 pub mod leadership;
 pub mod local;
 pub mod members;
 pub mod node;
-mod policies;
+
 pub mod pools;
 pub mod provisioning;
 pub mod quorum;
 pub mod raft;
 mod records;
 mod snapshots;
-mod space;
-mod stale;
+mod watch;
 
 use tonic::Status;
 

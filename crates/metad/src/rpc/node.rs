@@ -12,7 +12,8 @@ use api::v1::{
     self, DriveIds, NodeRequest, NodeResponse, RegisterDrive, RegisterRequest, RegisterResponse, WatchEvent,
     WatchRequest,
 };
-use meta::{AdminRefusal, AdminRequest, AdminResponse};
+use leader::AdminRequest;
+use meta::{AdminRefusal, AdminResponse};
 use proto::compat::{self, Build};
 use proto::control::{MetaRequest, MetaResponse};
 use proto::{BranchId, ClusterId, DriveId, Epoch, NodeId, ProcessNumber};

@@ -1,13 +1,13 @@
 //! The calls for pools and for moving volumes. `pools.proto` documents them.
 
 use super::cluster::{ClusterRpc, refused};
-use super::convert;
 use super::node::shutting_down;
 use crate::driver::Driver;
 use crate::monitoring::Space;
 use api::v1;
-use meta::pools::{PlacementView, PoolOp, PoolRefusal, PoolRequest, PoolView, Registration};
-use meta::{AdminRequest, AdminResponse, MetaState};
+use leader::AdminRequest;
+use meta::MetaState;
+use meta::pools::{PoolOp, PoolRefusal, PoolRequest, Registration};
 use proto::compat::FeatureLevel;
 use proto::{DriveId, NodeId};
 use std::str::FromStr;
@@ -30,15 +30,9 @@ fn change(op: PoolOp) -> AdminRequest {
 
 impl ClusterRpc {
     pub(super) async fn pools(&self) -> Result<Response<v1::Pools>, Status> {
-        let (AdminResponse::Pools(views), AdminResponse::Nodes(nodes), AdminResponse::Drives(drives)) = (
-            self.execute(&[], AdminRequest::Pools(PoolRequest::List)).await?,
-            self.execute(&[], AdminRequest::NodeList).await?,
-            self.execute(&[], AdminRequest::DriveList).await?,
-        ) else {
-            return Err(super::internal("unexpected response from the metadata service"));
-        };
-        let nodes: Vec<_> = nodes.into_iter().map(convert::node).collect();
-        let drives: Vec<_> = drives.into_iter().map(convert::drive).collect();
+        let views = self.ask(AdminRequest::Pools(PoolRequest::List)).await?;
+        let nodes: Vec<v1::Node> = self.ask(AdminRequest::NodeList).await?;
+        let drives: Vec<v1::Drive> = self.ask(AdminRequest::DriveList).await?;
         let pools = describe(&self.driver, self.members.observer.space(), views, &nodes, &drives).await?;
         Ok(Response::new(v1::Pools { pools }))
     }
@@ -88,38 +82,20 @@ impl ClusterRpc {
 pub async fn describe(
     driver: &Driver,
     space: Space,
-    views: Vec<PoolView>,
+    views: Vec<v1::Pool>,
     nodes: &[v1::Node],
     drives: &[v1::Drive],
 ) -> Result<Vec<v1::Pool>, Status> {
     let stored = space.by_pool(driver).await.map_err(shutting_down)?;
     let full_percent = driver.read(|state| state.settings().full_percent).await.map_err(shutting_down)?;
-    let describe = |view: PoolView| {
-        let own =
-            Vec::from_iter(drives.iter().filter(|drive| view.drives.contains(&DriveId(drive.id))).cloned());
+    let describe = |view: v1::Pool| {
+        let own = Vec::from_iter(drives.iter().filter(|drive| view.drives.contains(&drive.id)).cloned());
         let stored = stored.as_ref().map(|stored| stored.get(&view.name).copied().unwrap_or(0));
-        let totals = Totals { stored, provisioned: view.provisioned, full_percent, growth_per_day: None };
-        v1::Pool {
-            capacity: Some(capacity::summarize(nodes, &own, totals)),
-            drives: view.drives.iter().map(|drive| drive.0).collect(),
-            media: view.media.iter().map(ToString::to_string).collect(),
-            volumes: view.volumes,
-            name: view.name,
-        }
+        let provisioned = view.capacity.as_ref().map_or(0, |capacity| capacity.provisioned);
+        let totals = Totals { stored, provisioned, full_percent, growth_per_day: None };
+        v1::Pool { capacity: Some(capacity::summarize(nodes, &own, totals)), ..view }
     };
     Ok(views.into_iter().map(describe).collect())
-}
-
-/// Converts a volume's placement, unless there is nothing to say about it.
-pub fn placement(view: PlacementView) -> Option<v1::Placement> {
-    (view != PlacementView::default()).then(|| v1::Placement {
-        pool: view.placement.pool,
-        failure_domain: view.placement.domain.to_string(),
-        zones: view.placement.zones.into_iter().collect(),
-        misplaced_replicas: view.misplaced,
-        job: view.job.map(|job| job.0),
-        inherited_pools: view.inherited_pools.into_iter().collect(),
-    })
 }
 
 /// Returns the request that registers a drive. A media type or a pool name that is not valid must not keep the node

@@ -1,8 +1,6 @@
 //! Builds the responses of the calls for container orchestrators. `provisioning.proto` documents them.
 
 use api::v1;
-use meta::provisioning::Publication;
-use meta::view::NodeView;
 use proto::NodeId;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,12 +17,12 @@ impl NbdAddresses {
     }
 
     /// Describes the nodes, whose drives may be filled to `full_percent`.
-    pub fn describe(&self, nodes: Vec<NodeView>, full_percent: u64) -> v1::Storage {
+    pub fn describe(&self, nodes: Vec<v1::Node>, full_percent: u64) -> v1::Storage {
         let addresses = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let describe = |node: NodeView| v1::StorageNode {
-            id: node.node.0,
+        let describe = |node: v1::Node| v1::StorageNode {
+            id: node.id,
             up: node.up,
-            nbd_address: addresses.get(&node.node).cloned().unwrap_or_default(),
+            nbd_address: addresses.get(&NodeId(node.id)).cloned().unwrap_or_default(),
             available: match node.up && !node.draining {
                 true => (node.capacity / 100 * full_percent).saturating_sub(node.used),
                 false => 0,
@@ -34,9 +32,4 @@ impl NbdAddresses {
         };
         v1::Storage { nodes: nodes.into_iter().map(describe).collect() }
     }
-}
-
-pub fn publication(Publication { hosts, read_only, round, claim }: Publication) -> v1::Publication {
-    let (mapping, ticket) = claim.map_or((0, 0), |claim| (claim.mapping, claim.ticket));
-    v1::Publication { hosts: hosts.into_iter().collect(), read_only, round: round.0, mapping, ticket }
 }

@@ -4,8 +4,9 @@ use super::cluster::{ClusterRpc, unexpected};
 use super::node::shutting_down;
 use crate::access::gate;
 use api::v1;
+use leader::AdminRequest;
 use meta::records::{Commit, Hold, RecordEvent};
-use meta::{AdminRequest, AdminResponse, MetaState};
+use meta::{AdminResponse, MetaState};
 use proto::VolumeId;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -36,7 +37,7 @@ impl ClusterRpc {
     ) -> Result<Response<v1::Records>, Status> {
         self.leadership.confirm().await?;
         let (deadline, sees_secrets) =
-            (Instant::now() + WAIT_MAX, gate::principal().may(tenancy::roles::table::READ_SECRETS));
+            (Instant::now() + WAIT_MAX, gate::principal().may(tenancy::roles::privileges::READ_SECRETS));
         let (mut changes, unchanged) = (self.driver.record_changes(), args.changed_since);
         loop {
             changes.mark_unchanged();
@@ -72,9 +73,4 @@ impl ClusterRpc {
             other => Err(unexpected(&other)),
         }
     }
-}
-
-/// Converts a volume's hold, without its ticket.
-pub fn hold(hold: Option<(String, String)>) -> Option<v1::Hold> {
-    hold.map(|(kind, reason)| v1::Hold { kind, reason })
 }

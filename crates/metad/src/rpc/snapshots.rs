@@ -4,20 +4,14 @@ use super::cluster::class;
 use super::convert::request_id;
 use super::random_id;
 use api::v1;
-use meta::AdminRequest;
-use meta::admin::{SnapshotName, SnapshotSpec};
-use meta::view::SnapshotView;
+use leader::AdminRequest;
+use leader::admin::{SnapshotName, SnapshotSpec};
 use proto::NodeId;
-use std::collections::BTreeMap;
 use tonic::Status;
 
 pub fn name(name: Option<v1::SnapshotName>) -> Result<SnapshotName, Status> {
     let n = name.ok_or_else(|| Status::invalid_argument("a volume name and a snapshot name are required"))?;
     Ok(SnapshotName { volume: n.volume, snapshot: n.snapshot })
-}
-
-pub fn labels(labels: Vec<v1::Label>) -> BTreeMap<String, String> {
-    labels.into_iter().map(|l| (l.key, l.value)).collect()
 }
 
 pub fn create(request: v1::CreateSnapshotsRequest) -> Result<AdminRequest, Status> {
@@ -37,7 +31,7 @@ pub fn create(request: v1::CreateSnapshotsRequest) -> Result<AdminRequest, Statu
     let items = request.names.into_iter().map(&mut item).collect::<Result<_, Status>>()?;
     Ok(AdminRequest::SnapshotCreate {
         items,
-        labels: labels(request.labels),
+        labels: request.labels,
         protect_until_ms: request.protect_until_ms,
     })
 }
@@ -70,24 +64,6 @@ pub fn clone(request: v1::CloneVolumeRequest) -> Result<AdminRequest, Status> {
         class,
         prefer: (request.near != 0).then_some(NodeId(request.near)),
     })
-}
-
-pub fn snapshot(view: SnapshotView) -> v1::Snapshot {
-    v1::Snapshot {
-        name: Some(v1::SnapshotName { volume: view.volume, snapshot: view.name }),
-        id: view.id.to_be_bytes().to_vec(),
-        branch: view.branch.0,
-        generation: view.generation.0,
-        size: view.size,
-        sealed: view.sealed,
-        created_ms: view.created_ms,
-        group: view.group,
-        labels: view.labels.into_iter().map(|(key, value)| v1::Label { key, value }).collect(),
-        protect_until_ms: view.protect_until_ms,
-        clones: view.clones,
-        policy: view.policy.unwrap_or_default(),
-        unconfirmed: view.unconfirmed,
-    }
 }
 
 #[cfg(test)]

@@ -96,7 +96,7 @@ export function createSnapshot({ name }) {
     fields: [nameField('Snapshot name', `manual-${format.timestamp(now()).replace(/[-:]/g, '').replace(' ', '-')}`)],
     submit: 'Take snapshot',
     async run(values) {
-      await request('POST', path`/volumes/${name}/snapshots`, { name: values.name });
+      await request('POST', '/snapshots', { names: [{ volume: name, snapshot: values.name }] });
       return `Created snapshot ${name}@${values.name}`;
     },
   });

@@ -73,7 +73,24 @@ export function unfollow() {
   clearTimeout(timer);
 }
 
-function receive(overview) {
+/** Merges a sample and its status. In the result, `nodes`, `drives` and `volumes` are counts. */
+function summarize({ status, nodes, drives, volumes, metads, ...sample }) {
+  const withLeader = metads.map((metad) => ({ ...metad, leader: metad.id === status.metad?.leader }));
+  return { ...status, ...sample, busiest: volumes, metads: withLeader };
+}
+
+/** Returns the latest sample with all nodes, drives and active volumes. It needs no leader. */
+export async function fullSample() {
+  const { sample } = await get('/overview?details=true');
+  if (!sample) throw { message: 'this metad has not reached a leader since it started' };
+  return sample;
+}
+
+/** The rates of an object that has no I/O. */
+export const IDLE = new Proxy({}, { get: () => 0 });
+
+function receive({ sample, ...overview }) {
+  overview.cluster = sample && summarize(sample);
   if (overview.cluster && !overview.outage) state.clockOffsetMs = overview.cluster.time_ms - Date.now();
   Object.assign(state, { overview, lostMs: null });
   notify();

@@ -164,7 +164,7 @@ function sidebar() {
     volumes: counter(cluster.volumes_unhealthy, 'warn'),
     backups: counter(cluster.checks.filter(({ code }) => /^(BACKUP|DRILL|STANDBY|TIER)_/.test(code)).length, 'warn'),
     nodes: counter(cluster.nodes - cluster.nodes_up, 'error'),
-    jobs: counter(cluster.jobs_running, 'busy'),
+    jobs: counter(cluster.jobs.filter((job) => job.state === 'running').length, 'busy'),
   };
   const link = ([section, label]) =>
     (section !== 'projects' || projectsLink.isShown) &&

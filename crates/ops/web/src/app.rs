@@ -80,22 +80,14 @@ impl App {
         message: R,
         method: impl AsyncFn(&mut Rpc, Attributed<R>) -> RpcResult<T>,
     ) -> Result<T> {
-        self.call(Attributed { message, token: caller.token.name.clone(), address: caller.address }, method)
-            .await
+        self.call(Attributed::new(caller, message), method).await
     }
 
-    /// Like [`App::call_as`], for a request that changes the cluster.
-    pub async fn change<R: Clone, T>(
-        &self,
-        caller: &Caller,
-        message: R,
-        method: impl AsyncFn(&mut Rpc, Attributed<R>) -> RpcResult<T>,
-    ) -> Result<T> {
-        let result = self.call_as(caller, message, method).await;
+    /// Discards the shared lists and the sample, after a request that may have changed the cluster.
+    pub async fn refresh(&self) {
         *self.volumes.lock().await = None;
         *self.backups.lock().await = None;
         self.monitor.refresh();
-        result
     }
 
     /// Returns all volumes, sorted by name. The list includes every change that was made through this server.
@@ -127,6 +119,12 @@ pub struct Attributed<R> {
     message: R,
     token: String,
     address: Option<std::net::IpAddr>,
+}
+
+impl<R> Attributed<R> {
+    pub fn new(caller: &Caller, message: R) -> Attributed<R> {
+        Attributed { message, token: caller.token.name.clone(), address: caller.client.address }
+    }
 }
 
 impl<R> tonic::IntoRequest<R> for Attributed<R> {

@@ -59,15 +59,11 @@ static ASSETS: LazyLock<BTreeMap<&str, Asset>> = LazyLock::new(|| {
 });
 
 /// Returns the dashboard's page.
-#[utoipa::path(get, path = "/", responses((status = 200, description = "The page", content_type = "text/html")))]
 pub async fn show_page(headers: HeaderMap) -> Response {
     respond("index.html", &headers)
 }
 
 /// Returns a script, style sheet or image of the dashboard.
-#[utoipa::path(
-    get, path = "/assets/{file}", params(("file" = String, Path)), responses((status = 200, description = "The file"))
-)]
 pub async fn show_asset(Path(file): Path<String>, headers: HeaderMap) -> Response {
     respond(&file, &headers)
 }

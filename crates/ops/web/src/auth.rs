@@ -1,4 +1,4 @@
-//! Identifies the caller of a request, and enforces [`tenancy::roles::table`] for its route.
+//! Identifies the caller of a request, and enforces the [`Permission`] of its route.
 
 use crate::app::App;
 use crate::error::{Error, Result};
@@ -15,10 +15,9 @@ use axum::response::Response;
 use client::control::Rpc;
 use pki::Fingerprint;
 use proto::ErrorCode;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenancy::roles::Principal;
+use tenancy::roles::Callers;
 
 /// How long the leader may take to check a token before a voter consults its own copy of the metadata. It must be
 /// shorter than the timeouts of [`api::tokens::Authenticator`].
@@ -28,15 +27,14 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 const BODY_MAX: usize = 32 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The kind of a route. [`tenancy::roles::table`] says which roles may use it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Permission {
-    /// It needs no token. The response must not reveal anything about the cluster's contents.
-    Public,
-    /// It reads.
-    Read,
-    /// It changes the cluster.
-    Change,
+/// The conditions for using a route.
+#[derive(Clone, Debug)]
+pub struct Permission {
+    /// The route's method and path, for the audit log.
+    pub action: String,
+    pub callers: Callers,
+    /// Whether the leader must confirm the token. A metad that was cut off may have missed its revocation.
+    pub needs_leader: bool,
 }
 
 /// The proof of identity in a request.
@@ -61,18 +59,15 @@ impl Credential {
     }
 }
 
-/// The extractor with which a handler receives its [`Caller`].
-pub type By = axum::Extension<Caller>;
-
 /// An authenticated client. Handlers of routes that are not public receive it as an extension.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Caller {
     pub token: ApiToken,
     /// The digest of the token's secret.
     pub hash: Fingerprint,
     pub credential: Credential,
-    /// The client's IP address. It is set once the route has admitted the caller.
-    pub address: Option<IpAddr>,
+    /// The client's connection. It is set once the route has admitted the caller.
+    pub client: api::https::Client,
 }
 
 /// Returns the host and port that the client has addressed, over HTTP/2 or HTTP/1.1.
@@ -131,7 +126,7 @@ pub async fn authenticate(app: &App, credential: Credential) -> Result<Caller> {
         }
     };
     match app.authenticator.check(hash, look_up(app, hash)).await {
-        Ok(token) => Ok(Caller { token, hash, credential, address: None }),
+        Ok(token) => Ok(Caller { token, hash, credential, client: Default::default() }),
         Err(Rejection::Invalid) => Err(invalid_token()),
         Err(Rejection::Unverifiable) => Err(Error::new(
             StatusCode::SERVICE_UNAVAILABLE,
@@ -165,32 +160,29 @@ async fn read_body(body: Body) -> Result<Body> {
 }
 
 /// The middleware in front of every route. It reads the body only for an authenticated caller.
-/// `action` is the route's name in [`tenancy::roles::table`].
 pub async fn guard(
-    State((app, permission, action)): State<(Arc<App>, Permission, Arc<str>)>,
+    State((app, permission)): State<(Arc<App>, Arc<Permission>)>,
     request: Request,
     next: Next,
 ) -> Result<Response> {
-    if Principal::Anonymous.may(&action) {
+    if permission.callers == Callers::ANYONE {
         return Ok(next.run(request).await);
     }
     let (mut head, body) = request.into_parts();
-    let address = head.extensions.get::<api::https::Client>().and_then(|client| client.address);
+    let client: api::https::Client = head.extensions.get().cloned().unwrap_or_default();
     let record = |token: Option<&ApiToken>, error: &Error| {
         if matches!(error.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
             let metad = app.monitor.local();
             let caller = token.map(|token| format!("token/{}@{}", token.name, metad.host_name()));
             let reason = format!("{}: {}", head.uri.path(), error.reason());
-            metad.audit(AuditRecord::new(caller, address, &action, "").denied(&reason));
+            metad.audit(AuditRecord::new(caller, client.address, &permission.action, "").denied(&reason));
         }
     };
     let caller = identify(&app, &head).await.inspect_err(|error| record(None, error))?;
     // Otherwise a client could hold a request open until its token is revoked, and choose the body then.
     let body = read_body(body).await?;
-    authorize(&app, &caller, permission, &action)
-        .await
-        .inspect_err(|error| record(Some(&caller.token), error))?;
-    head.extensions.insert(Caller { address, ..caller });
+    authorize(&app, &caller, &permission).await.inspect_err(|error| record(Some(&caller.token), error))?;
+    head.extensions.insert(Caller { client, ..caller });
     Ok(next.run(Request::from_parts(head, body)).await)
 }
 
@@ -211,9 +203,9 @@ async fn identify(app: &App, head: &Parts) -> Result<Caller> {
     Ok(caller)
 }
 
-async fn authorize(app: &App, caller: &Caller, permission: Permission, action: &str) -> Result<()> {
+async fn authorize(app: &App, caller: &Caller, permission: &Permission) -> Result<()> {
     let ApiToken { name, role, .. } = &caller.token;
-    if !caller.token.may(action) {
+    if !caller.token.is_among(permission.callers) {
         let role = caller.token.rights().map_or_else(|| role.clone(), |rights| rights.describe());
         return Err(Error::new(
             StatusCode::FORBIDDEN,
@@ -223,8 +215,7 @@ async fn authorize(app: &App, caller: &Caller, permission: Permission, action: &
         .cause(format!("its role is {role}"))
         .remedy("use a token with another role; docs/guides/roles.md lists what each may do"));
     }
-    if permission == Permission::Change {
-        // A metad that was cut off may have missed a revocation, so only the leader can authorize a change.
+    if permission.needs_leader {
         let request = CheckApiTokenRequest { hash: caller.hash.0.to_vec() };
         app.call(request, Rpc::check_api_token).await?.token.ok_or_else(invalid_token)?;
     }

@@ -8,7 +8,6 @@ use client::control::ControlError;
 use proto::ErrorCode;
 use proto::exit;
 use serde::Serialize;
-use utoipa::ToSchema;
 
 /// The result of a handler.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -17,7 +16,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 const REJECTION_MAX: usize = 4096;
 
 /// A failed request.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize)]
 pub struct Error {
     #[serde(skip)]
     pub status: StatusCode,
@@ -82,10 +81,9 @@ impl From<ControlError> for Error {
                     exit::USAGE => StatusCode::BAD_REQUEST,
                     exit::NOT_FOUND => StatusCode::NOT_FOUND,
                     exit::PERMISSION => StatusCode::FORBIDDEN,
-                    exit::CONFLICT | exit::STATE | exit::PRECONDITION => StatusCode::CONFLICT,
-                    exit::FULL => StatusCode::INSUFFICIENT_STORAGE,
+                    exit::UNREACHABLE => StatusCode::SERVICE_UNAVAILABLE,
                     exit::UNKNOWN_OUTCOME => StatusCode::GATEWAY_TIMEOUT,
-                    _ => StatusCode::SERVICE_UNAVAILABLE,
+                    _ => StatusCode::CONFLICT,
                 };
                 Error::new(status, detail.error_code(), detail.message).cause(detail.cause).remedy(detail.fix)
             }
@@ -103,6 +101,16 @@ impl From<ControlError> for Error {
                 action: "start the metads that are down; blockctl doctor names them".into(),
                 ..HealthCheck::default()
             }),
+        }
+    }
+}
+
+/// Converts the failure of a call that the leader had already accepted.
+impl From<tonic::Status> for Error {
+    fn from(status: tonic::Status) -> Error {
+        match api::error::detail(&status) {
+            Some(detail) => ControlError::Refused(Box::new(detail)).into(),
+            None => ControlError::OutcomeUnknown { cause: api::error::root_cause(&status) }.into(),
         }
     }
 }

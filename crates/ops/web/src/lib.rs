@@ -1,7 +1,7 @@
 //! metad's web dashboard and HTTP API. `docs/reference/http-api.md` describes the API for its users.
 //!
-//! Start reading at `routes`, the table of all routes and the permission that each requires. `auth` enforces the
-//! table, `v1` has the handlers and the JSON types of `/api/v1`, and `prometheus` serves the metrics.
+//! Start reading at `routes`, which takes the routes and their roles from the schema. `auth` enforces the roles,
+//! `gateway` turns a request into a call, `v1` answers the calls of `MonitorService`, and `prometheus` serves the metrics.
 //!
 //! The server has no privileged path into the cluster. It reads the [`Monitor`]'s latest sample and history, which
 //! remain available without a quorum, and sends everything else to the leader like any other client.
@@ -15,6 +15,7 @@ mod app;
 mod assets;
 mod auth;
 mod error;
+mod gateway;
 pub mod monitor;
 mod prometheus;
 mod routes;

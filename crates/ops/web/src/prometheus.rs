@@ -15,31 +15,24 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
-use utoipa::{IntoParams, ToSchema};
 
 /// How long a scrape waits for the leader. Prometheus gives up after ten seconds by default.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Restricts the cluster's metrics to one metad.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Only {
     Leader,
 }
 
-#[derive(Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
+#[derive(Deserialize)]
 pub struct MetricsQuery {
     /// With `leader`, only the leader includes the metrics of the cluster.
-    #[param(inline)]
     cluster: Option<Only>,
 }
 
 /// Returns the metrics of this metad and, if there is a leader, those of the cluster.
-#[utoipa::path(
-    get, path = "/metrics", params(MetricsQuery),
-    responses((status = 200, description = "Prometheus's text format", content_type = "text/plain"))
-)]
 pub async fn show_metrics(State(app): Shared, Query(query): Query<MetricsQuery>) -> impl IntoResponse {
     let local = app.monitor.local();
     let mut cluster = None;
@@ -56,7 +49,7 @@ pub async fn show_metrics(State(app): Shared, Query(query): Query<MetricsQuery>)
 }
 
 /// One daemon, in the format of Prometheus's HTTP service discovery.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
 pub struct TargetGroup {
     /// The daemon's `host:port`.
     targets: Vec<String>,
@@ -64,19 +57,12 @@ pub struct TargetGroup {
 }
 
 /// Lists all daemons that serve metrics, including those that are down.
-#[utoipa::path(
-    get, path = "/prometheus/targets", responses((status = 200, description = "The daemons", body = Vec<TargetGroup>))
-)]
 pub async fn list_targets(State(app): Shared) -> Result<Json<Vec<TargetGroup>>> {
     let sample = app.sample().await?;
     Ok(Json(app.targets.update(&sample)))
 }
 
 /// Tells whether this metad reaches a leader.
-#[utoipa::path(get, path = "/healthz", responses(
-    (status = 200, description = "It does", content_type = "text/plain"),
-    (status = 503, description = "It does not", content_type = "text/plain"),
-))]
 pub async fn check_health(State(app): Shared) -> (StatusCode, &'static str) {
     match app.view() {
         View { sample: Some(_), outage: None } => (StatusCode::OK, "ok\n"),
@@ -85,10 +71,6 @@ pub async fn check_health(State(app): Shared) -> (StatusCode, &'static str) {
 }
 
 /// Returns the certificates of the cluster's authorities.
-#[utoipa::path(
-    get, path = "/ca.pem",
-    responses((status = 200, description = "PEM certificates", content_type = "application/x-pem-file"))
-)]
 pub async fn show_authorities(State(app): Shared) -> impl IntoResponse {
     ([(header::CONTENT_TYPE, "application/x-pem-file")], app.monitor.local().authorities_pem())
 }

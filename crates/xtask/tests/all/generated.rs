@@ -1,4 +1,4 @@
-//! The Rust code that is generated from the `.proto` files is current.
+//! The code that is generated from the `.proto` files is current.
 //!
 //! That code is committed, so that a build needs no generator. After changing a `.proto` file, run
 //! `UPDATE_GENERATED=1 cargo test -p xtask generated`. The test is in this package because it must compile while the
@@ -6,42 +6,88 @@
 
 use anyhow::{Context, Result, ensure};
 use e2e::binaries::workspace_root;
+use prost_build::{Config, Module, Service, ServiceGenerator};
+use prost_reflect::EnumDescriptor;
+use protox::Compiler;
+use std::cell::RefCell;
 use std::fs;
+use std::rc::Rc;
 
-/// Compiles the files in `directory`, below the `proto` directory of `package`, and compares the result with the
-/// package's `generated` directory.
-fn check(package: &str, directory: &str) -> Result<()> {
-    let package = workspace_root().join(package);
-    let root = package.join("proto");
+/// Parses the files in `directory`, below the `proto` directory of `package`. Thanks to protox, nobody needs `protoc`.
+fn parse(package: &str, directory: &str) -> Result<Compiler> {
+    let root = workspace_root().join(package).join("proto");
     let entries = fs::read_dir(root.join(directory))?;
     let mut files = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
     files.sort();
-    // protox parses the files, so nobody needs to install `protoc`.
-    let mut compiler = protox::Compiler::new([root])?;
+    let mut compiler = Compiler::new([root])?;
     compiler.include_source_info(true).open_files(files)?;
-    let output = tempfile::tempdir()?;
-    tonic_prost_build::configure().out_dir(output.path()).compile_fds(compiler.file_descriptor_set())?;
+    Ok(compiler)
+}
 
-    let generated = fs::read_dir(output.path())?.next().context("no code was generated")??;
-    let code = fs::read(generated.path())?;
-    let committed = package.join("generated").join(generated.file_name());
-    if std::env::var_os("UPDATE_GENERATED").is_some() {
-        fs::write(&committed, &code)?;
+fn generate(compiler: &Compiler, config: &mut Config) -> Result<String> {
+    let files = compiler.file_descriptor_set().file.into_iter();
+    let requests = files.map(|file| (Module::from_protobuf_package_name(file.package()), file));
+    config.generate(requests.collect())?.into_values().next().context("no code was generated")
+}
+
+fn check(path: &str, contents: impl AsRef<[u8]>) -> Result<()> {
+    let committed = workspace_root().join(path);
+    let is_current = fs::read(&committed).is_ok_and(|old| old == contents.as_ref());
+    if !is_current && std::env::var_os("UPDATE_GENERATED").is_some() {
+        return Ok(fs::write(&committed, contents)?);
     }
-    ensure!(
-        fs::read(&committed)? == code,
-        "{} is out of date; run `UPDATE_GENERATED=1 cargo test -p xtask generated`",
-        committed.display()
-    );
+    ensure!(is_current, "{path} is out of date; run `UPDATE_GENERATED=1 cargo test -p xtask generated`");
     Ok(())
+}
+
+/// Collects the gRPC clients and servers apart from the messages, which must not depend on tonic.
+#[derive(Clone, Default)]
+struct Services(Rc<RefCell<String>>);
+
+impl ServiceGenerator for Services {
+    fn generate(&mut self, service: Service, _messages: &mut String) {
+        let builder = tonic_prost_build::configure();
+        let mut generator = match &*service.name {
+            "MonitorService" => return,
+            // Only the messages of these services have changed since release 0.1.0.
+            "ClusterService" | "LocalService" => {
+                builder.codec_path("crate::codec::Codec").service_generator()
+            }
+            _ => builder.service_generator(),
+        };
+        let code = &mut *self.0.borrow_mut();
+        generator.generate(service, code);
+        generator.finalize(code);
+    }
+}
+
+/// Returns an invocation of the schema's macro that gives an enum its words.
+fn words(enumeration: EnumDescriptor) -> String {
+    format!("words!({});\n", enumeration.name())
 }
 
 #[test]
 fn the_generated_code_of_the_api_is_current() -> Result<()> {
-    check("crates/api", "blockd")
+    let mut compiler = parse("crates/schema", "blockd")?;
+    let services = Services::default();
+    let mut config = Config::new();
+    // The simulator needs a fixed order of iteration.
+    config.btree_map(["labels", "properties", "LabelSnapshotRequest.set"]);
+    config.enable_type_names().service_generator(Box::new(services.clone()));
+    let mut messages = generate(&compiler, &mut config)?;
+    let pool = compiler.descriptor_pool();
+    messages
+        .extend(pool.all_enums().filter(|enumeration| enumeration.package_name() == "blockd.v1").map(words));
+
+    check("crates/schema/generated/blockd.v1.rs", messages)?;
+    check("crates/api/generated/blockd.v1.rs", services.0.take())?;
+    compiler.include_source_info(false).include_imports(true);
+    check("crates/schema/generated/descriptors.bin", compiler.encode_file_descriptor_set())
 }
 
 #[test]
 fn the_generated_code_of_the_csi_driver_is_current() -> Result<()> {
-    check("crates/csi", "")
+    let mut config = Config::new();
+    config.service_generator(tonic_prost_build::configure().service_generator());
+    check("crates/csi/generated/csi.v1.rs", generate(&parse("crates/csi", "")?, &mut config)?)
 }

@@ -12,7 +12,7 @@ use crate::faults::FaultStep;
 use crate::rng::Rng;
 use crate::scenario::Scenario;
 use crate::world::{Scheduled, World};
-use meta::service::{Proposal, Service, ServiceEffect, ServiceEvent, Token};
+use leader::service::{Proposal, Service, ServiceEffect, ServiceEvent, Token};
 use meta::{Command, MetaState, Op, Response};
 use node::Event;
 use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
@@ -678,7 +678,7 @@ impl World {
             Fault::DriveDrained => {
                 let drives = metad.drives_of(node_of(host));
                 let drive = metad.rng.pick(&drives);
-                self.admin(meta::AdminRequest::DriveRetire { drive, retire: true });
+                self.admin(leader::AdminRequest::DriveRetire { drive, retire: true });
                 self.schedule_step(Span(duration.0 * 2), FaultStep::Undrain { drive });
             }
             // These faults are counted when they take effect.
@@ -740,7 +740,7 @@ impl World {
     }
 
     /// Submits an admin request with a fresh request ID.
-    pub fn admin(&mut self, request: meta::AdminRequest) {
+    pub fn admin(&mut self, request: leader::AdminRequest) {
         self.metad.next_token += 1;
         let token = Token(self.metad.next_token);
         let id = Some(RequestId(u128::from(self.metad.rng.next()) << 64 | u128::from(self.metad.rng.next())));
@@ -753,7 +753,7 @@ impl World {
         let (to, force) = (Some(format!("n{}", host + 1)), Some("its guest starts there".into()));
         // Register the token first, because the response may be immediate.
         self.metad.forced_starts.insert(Token(self.metad.next_token + 1), (volume, host));
-        self.admin(meta::AdminRequest::VolumeMigrate { name, to, force });
+        self.admin(leader::AdminRequest::VolumeMigrate { name, to, force });
     }
 
     fn handle_admin_response(

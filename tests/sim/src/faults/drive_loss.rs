@@ -9,7 +9,7 @@ use crate::cluster::net::HostIndex;
 use crate::counts::Fault;
 use crate::faults::FaultStep;
 use crate::world::{Phase, Scheduled, World};
-use meta::AdminRequest;
+use leader::AdminRequest;
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, ReplicaLocation, Span};
 use store::format::FormatParams;
 use store::medium::Medium;

@@ -9,8 +9,9 @@ use crate::cluster::metad::wall_ms;
 use crate::counts::Fault;
 use crate::faults::FaultStep;
 use crate::world::World;
+use leader::AdminRequest;
+use meta::MetaState;
 use meta::recovery::CONFIG_NUMBER_GAP;
-use meta::{AdminRequest, MetaState};
 use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Member, Span};
 
 fn volumes(state: &MetaState) -> Vec<(String, BranchId)> {

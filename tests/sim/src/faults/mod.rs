@@ -534,7 +534,7 @@ impl World {
             FaultStep::Pools => self.pool_step(),
             FaultStep::Grow { volume } => self.grow_to_region(volume),
             FaultStep::Undrain { drive } if self.metad.has_leader() => {
-                self.admin(meta::AdminRequest::DriveRetire { drive, retire: false });
+                self.admin(leader::AdminRequest::DriveRetire { drive, retire: false });
             }
             FaultStep::Undrain { .. } => self.schedule_step(Span::millis(500), step),
         }
@@ -543,7 +543,7 @@ impl World {
     /// Sets the drive usage, in percent, above which guests cannot allocate space.
     pub fn set_full_threshold(&mut self, percent: u64) {
         let (key, value) = ("full_percent".into(), percent.to_string());
-        self.submit_admin(meta::AdminRequest::SettingSet { key, value });
+        self.submit_admin(leader::AdminRequest::SettingSet { key, value });
     }
 
     /// Returns a drained drive to service. A delayed drain command may have been applied after its
@@ -553,7 +553,7 @@ impl World {
         let emptied = self.metad.state.drives().iter().find(|(id, d)| d.retired && installed(**id));
         let emptied = emptied.map(|(id, _)| *id);
         if let Some(drive) = emptied.filter(|_| self.metad.has_leader()) {
-            self.admin(meta::AdminRequest::DriveRetire { drive, retire: false });
+            self.admin(leader::AdminRequest::DriveRetire { drive, retire: false });
         }
     }
 

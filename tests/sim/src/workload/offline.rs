@@ -5,7 +5,7 @@
 
 use crate::workload::guest::ClientState;
 use crate::world::{Phase, Scheduled, World};
-use meta::AdminRequest;
+use leader::AdminRequest;
 use proto::{Span, Time};
 
 /// The longest time that a guest stays detached for an operation.

@@ -5,8 +5,9 @@
 use crate::counts::Operator;
 use crate::faults::FaultStep;
 use crate::world::{Phase, World};
+use leader::AdminRequest;
 use meta::pools::{DEFAULT_POOL, FailureDomain, PoolOp, PoolRequest};
-use meta::{AdminRequest, JobKind, JobState, Op};
+use meta::{JobKind, JobState, Op};
 use proto::Span;
 use proto::compat::FeatureLevel;
 

@@ -149,8 +149,8 @@ fn expired<'a>(
         *count += 1;
         let is_base_elsewhere = snapshot
             .labels
-            .iter()
-            .any(|label| label.key.starts_with(labels::EQUALS_BACKUP_PREFIX) && label.key != key);
+            .keys()
+            .any(|label| label.starts_with(labels::EQUALS_BACKUP_PREFIX) && *label != key);
         *count > keep_local(policy) && base != Some(snapshot) && !is_base_elsewhere
     };
     snapshots.iter().rev().filter(|snapshot| is_expired(snapshot)).collect()
@@ -203,8 +203,7 @@ mod tests {
                 labels.extend(policy.map(|policy| (labels::MANAGED.to_owned(), policy)));
                 labels
                     .extend(backed_up_to.split_whitespace().map(|name| (labels::equals_backup(name), "id")));
-                let labels =
-                    labels.into_iter().map(|(key, value)| v1::Label { key, value: value.into() }).collect();
+                let labels = labels.into_iter().map(|(key, value)| (key, value.into())).collect();
                 v1::Snapshot { generation, labels, ..Default::default() }
             };
         let history = [

@@ -176,7 +176,7 @@ async fn make_copy(job: &Job, repo: &Repo, volume: &HeldVolume, record: ColdVolu
         snapshots.push(ColdSnapshot {
             name: volumes::names(&snapshot).1.into(),
             id: snapshot.id.clone(),
-            labels: snapshot.labels.iter().map(|label| (label.key.clone(), label.value.clone())).collect(),
+            labels: snapshot.labels.clone(),
             backup: backup.clone(),
         });
         backups.push((snapshot, backup));

@@ -108,14 +108,14 @@ pub async fn discard(job: &Job, volume: &HeldVolume) -> Result<()> {
 /// Waits for one of metad's jobs to succeed.
 pub async fn wait_for_job(daemon: &Daemon, job: Option<v1::Job>) -> Result<()> {
     let Some(mut job) = job else { return Ok(()) };
-    while job.state == "running" {
+    while job.state() == v1::JobState::Running {
         tokio::time::sleep(JOB_POLL_INTERVAL).await;
         job = daemon.control.call(v1::ShowJobRequest { id: job.id }, Rpc::show_job).await?;
     }
-    if job.state == "done" {
+    if job.state() == v1::JobState::Done {
         return Ok(());
     }
-    let message = format!("job j{} ({} {}) has ended as {}", job.id, job.kind, job.target, job.state);
+    let message = format!("job j{} ({} {}) has ended as {}", job.id, job.kind(), job.target, job.state());
     Err(Error::new(ErrorCode::TRANSFER_FAILED, message)
         .cause(job.problem)
         .fix("blockctl job list")

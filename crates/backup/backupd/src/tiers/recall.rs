@@ -190,7 +190,7 @@ async fn create_snapshot(job: &Job, repo: &Repo, volume: &HeldVolume, cold: &Col
     all.entry(labels::HELD.into()).or_default();
     let request = v1::CreateSnapshotsRequest {
         names: vec![v1::SnapshotName { volume: volume.name.clone(), snapshot: cold.name.clone() }],
-        labels: all.into_iter().map(|(key, value)| v1::Label { key, value }).collect(),
+        labels: all.into_iter().collect(),
         ids: vec![cold.id.clone()],
         request_id: request_id(),
         protect_until_ms: 0,

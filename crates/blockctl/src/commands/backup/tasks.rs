@@ -189,7 +189,7 @@ pub async fn rows(control: &Control) -> Result<Vec<(Value, [String; 7])>> {
 /// Runs `job show`.
 pub async fn show(control: &Control, id: TaskId) -> Result<Output> {
     let task = records::task(control, id).await?.ok_or_else(|| unknown(id))?;
-    Ok(Output::new("job.show/1", to_json(&task), summary(&task)))
+    Ok(Output::new("job.show/2", to_json(&task), summary(&task)))
 }
 
 /// Runs `job wait`.
@@ -205,7 +205,7 @@ pub async fn wait(control: &Control, id: TaskId, timeout: Duration) -> Result<Ou
     let is_damaged = matches!(task.work, Work::Verify(_))
         && serde_json::from_value(task.result.clone())
             .is_ok_and(|found: repository::cluster::Verification| !found.is_ok());
-    let output = Output::new("job.wait/1", to_json(&task), summary(&task));
+    let output = Output::new("job.wait/2", to_json(&task), summary(&task));
     Ok(output.fail_unless(task.state == TaskState::Done && !is_damaged))
 }
 

@@ -7,7 +7,8 @@ use crate::output::{Output, list, table};
 use crate::values;
 use api::v1::{self, RotationStep};
 use client::control::Rpc;
-use serde_json::{Value, json};
+use schema::json;
+use serde_json::json;
 use std::time::{Duration, Instant};
 
 /// The time that a new voter may take to receive the cluster's state.
@@ -53,9 +54,7 @@ impl Token {
 
 pub async fn metads(context: &Context) -> Result<Output> {
     let metads = context.control()?.call(v1::ListMetadsRequest {}, Rpc::list_metads).await?.metads;
-    let to_json =
-        |m: &v1::EnrolledMetad| json!({"id": m.id, "name": m.name, "address": m.address, "voter": m.voter});
-    let json = json!({"metads": Value::from_iter(metads.iter().map(to_json))});
+    let json = json::of(&v1::Metads { metads: metads.clone() });
     let row = |m: v1::EnrolledMetad| {
         [m.id.to_string(), m.name, m.address, if m.voter { "voter" } else { "standby" }.into()]
     };

@@ -5,9 +5,9 @@ use crate::error::Result;
 use crate::output::{Format, Output, ago, table};
 use crate::watch::{self, Stream};
 use api::v1;
-use client::control::{Control, Rpc};
+use client::control::Rpc;
 use proto::text::format_date;
-use serde_json::{Value, json};
+use schema::json;
 
 /// Show the cluster's event log.
 #[derive(clap::Args, Debug)]
@@ -29,12 +29,19 @@ impl Events {
         if self.watch {
             return self.follow(context).await;
         }
-        let events = fetch(&context.control()?, self.after, self.limit).await?;
-        let json = json!({"events": Value::from_iter(events.iter().map(to_json))});
+        let request = v1::ListEventsRequest { after: self.after, limit: self.limit };
+        let log = context.control()?.call(request, Rpc::list_events).await?;
+        let json = json::of(&log);
         let row = |event: v1::Event| {
-            [event.number.to_string(), ago(event.time_ms), event.severity, event.caller, event.text]
+            [
+                event.number.to_string(),
+                ago(event.time_ms),
+                event.severity().to_string(),
+                event.caller,
+                event.text,
+            ]
         };
-        let text = table(&["NUMBER", "TIME", "SEVERITY", "CALLER", "EVENT"], events.into_iter().map(row));
+        let text = table(&["NUMBER", "TIME", "SEVERITY", "CALLER", "EVENT"], log.events.into_iter().map(row));
         Ok(Output::new("events/1", json, text))
     }
 
@@ -45,41 +52,38 @@ impl Events {
             stream.write_line(&line(["NUMBER", "TIME", "SEVERITY", "CALLER", "EVENT"]));
         }
         let Events { mut after, mut limit, .. } = self;
+        let mut follower = client::follow::Follower::default();
         loop {
             // With a limit of 0, the latest event is still needed for its number.
-            if let Some(events) = stream.tolerate(fetch(&control, after, limit.max(1)).await)? {
+            let request = v1::ListEventsRequest { after, limit: limit.max(1) };
+            let next = follower.next(&control, request, Rpc::watch_events, Rpc::list_events).await;
+            if let Some(v1::Events { events }) = stream.tolerate(next.map_err(Into::into))? {
                 after = events.last().map_or(after, |event| event.number);
                 for event in events.iter().filter(|_| limit > 0) {
                     match context.format {
                         Format::Table => stream.write_line(&to_line(event)),
-                        _ => stream.write_output(&Output::new("event/1", to_json(event), "")),
+                        _ => stream.write_output(&Output::new("event/1", json::of(event), "")),
                     }
                 }
                 limit = u32::MAX;
             }
-            if !stream.pause(watch::INTERVAL).await {
+            if !stream.pause(watch::STREAM_PAUSE).await {
                 return Ok(Output::default());
             }
         }
     }
 }
 
-async fn fetch(control: &Control, after: u64, limit: u32) -> Result<Vec<v1::Event>> {
-    Ok(control.call(v1::ListEventsRequest { after, limit }, Rpc::list_events).await?.events)
-}
-
-fn to_json(event: &v1::Event) -> Value {
-    json!({
-        "number": event.number, "time_ms": event.time_ms, "severity": event.severity,
-        "kind": event.kind, "text": event.text,
-        "caller": Some(&event.caller).filter(|caller| !caller.is_empty()),
-    })
-}
-
 /// The time is absolute, because the line stays on the screen.
 fn to_line(event: &v1::Event) -> String {
     let caller = if event.caller.is_empty() { "-" } else { &event.caller };
-    line([&event.number.to_string(), &format_date(event.time_ms), &event.severity, caller, &event.text])
+    line([
+        &event.number.to_string(),
+        &format_date(event.time_ms),
+        &event.severity().to_string(),
+        caller,
+        &event.text,
+    ])
 }
 
 /// The columns have fixed widths, because later rows are not known yet.

@@ -18,7 +18,7 @@ use crate::output::{Output, list, table};
 use crate::values;
 use api::v1;
 use client::control::{Rpc, request_id};
-use serde_json::{Map, json};
+use schema::json;
 use std::time::Duration;
 
 /// The time that the metads may take to find each other at new addresses and elect a leader.
@@ -118,7 +118,7 @@ impl Command {
             Command::Balance => {
                 let change = context.change("balance replicas over the drives")?;
                 let job = change.send(v1::BalanceRequest { request_id: request_id() }, Rpc::balance).await?;
-                Ok(job.map_or_else(|| change.preview(), |job| job::started("cluster.balance/1", &job)))
+                Ok(job.map_or_else(|| change.preview(), |job| job::started("cluster.balance/2", &job)))
             }
             Command::Orphans => orphans::list(context).await,
             Command::Backup(args) => args.run(context).await,
@@ -193,8 +193,8 @@ impl Config {
             }
             settings.retain(|setting| setting.key == key);
         }
-        let json: Map<_, _> = settings.iter().map(|s| (s.key.clone(), s.value.clone().into())).collect();
+        let json = json::of(&v1::Settings { settings: settings.clone() });
         let text = table(&["KEY", "VALUE"], settings.into_iter().map(|setting| [setting.key, setting.value]));
-        Ok(Output::new("cluster.config/1", json!({"settings": json}), text))
+        Ok(Output::new("cluster.config/1", json, text))
     }
 }

@@ -9,7 +9,7 @@ use crate::output::{Output, drive_id, lasting, table};
 use api::v1;
 use client::control::{Rpc, request_id};
 use proto::text::format_size;
-use serde_json::{Value, json};
+use schema::json;
 
 /// Add a volume that was found on the drives after metadata recovery.
 #[derive(clap::Args, Debug)]
@@ -85,7 +85,7 @@ pub async fn list(context: &Context) -> Result<Output> {
 
 fn format_orphans(drives: &[v1::Orphans], found: &[v1::FoundVolume]) -> Output {
     let rows = drives.iter().map(|drive| {
-        let state = format!("{}{}", drive.state, lasting(drive.down_since_ms));
+        let state = format!("{}{}", drive.state(), lasting(drive.down_since_ms));
         let (to_erase, unknown) = (drive.to_erase.to_string(), drive.unknown.to_string());
         [drive_id(drive.drive), drive.node_name.clone(), state, to_erase, unknown]
     });
@@ -105,21 +105,8 @@ fn format_orphans(drives: &[v1::Orphans], found: &[v1::FoundVolume]) -> Output {
         });
         text += &format!("\n\n{}", table(&["FOUND", "NAME", "SIZE", "REPLICAS", "ADOPTABLE"], rows));
     }
-    let drives = Value::from_iter(drives.iter().map(|drive| {
-        json!({
-            "drive": drive_id(drive.drive), "node": drive.node_name, "node_id": drive.node,
-            "state": drive.state, "down_since_ms": drive.down_since_ms, "to_erase": drive.to_erase,
-            "unknown": drive.unknown,
-        })
-    }));
-    let found = Value::from_iter(found.iter().map(|volume| {
-        json!({
-            "found": format!("b{}", volume.branch), "name": volume.name, "size_bytes": volume.size,
-            "parent": (volume.parent != 0).then(|| format!("b{}", volume.parent)),
-            "replicas": volume.replicas, "blocked_reason": volume.blocked_reason,
-        })
-    }));
-    Output::new("cluster.orphans/1", json!({"drives": drives, "found": found}), text)
+    let json = json::of(&v1::OrphanList { drives: drives.to_vec(), found: found.to_vec() });
+    Output::new("cluster.orphans/1", json, text)
 }
 
 #[cfg(test)]
@@ -131,7 +118,7 @@ mod tests {
         assert_eq!(format_orphans(&[], &[]).text, "No orphaned replicas");
         let drive = v1::Orphans {
             drive: 0xd1,
-            state: "down".into(),
+            state: v1::DriveState::Down.into(),
             down_since_ms: Some(951_782_400_000),
             to_erase: 7,
             ..Default::default()

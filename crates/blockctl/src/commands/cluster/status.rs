@@ -8,25 +8,20 @@ use crate::watch;
 use api::v1;
 use client::control::{Control, Rpc};
 use proto::text::format_size;
-use serde_json::{Value, json};
+use schema::json;
 use std::time::Duration;
 
 /// How long to wait for the usable capacity. The status is shown without it after that, or if metad is too old.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn run(context: &Context, watch: bool) -> Result<Output> {
-    watch::show(context, watch, watch::INTERVAL, fetch).await
+    watch::follow(context, watch, Rpc::watch_status, Rpc::status, v1::StatusRequest {}, describe).await
 }
 
-async fn fetch(control: &Control) -> Result<Output> {
-    let status = control.call(v1::StatusRequest {}, Rpc::status).await?;
+async fn describe(control: &Control, status: v1::ClusterStatus) -> Result<Output> {
     let capacity = tokio::time::timeout(SAMPLE_TIMEOUT, fetch_capacity(control)).await.ok().flatten();
     let (metad, capacity) = (status.metad.clone().unwrap_or_default(), capacity.as_ref());
-    Ok(Output::new(
-        "cluster.status/1",
-        to_json(&status, &metad, capacity),
-        to_text(&status, &metad, capacity),
-    ))
+    Ok(Output::new("cluster.status/2", json::of(&status), to_text(&status, &metad, capacity)))
 }
 
 /// Returns `None` for the members of a project, whose request for a sample would be a denial in the audit log.
@@ -99,42 +94,4 @@ fn to_text(
         ("Resync", text_if(status.resync_left > 0, resync_text(status))),
     ]);
     format!("{text}\n{details}")
-}
-
-fn to_json(
-    status: &v1::ClusterStatus,
-    metad: &v1::MetadInfo,
-    capacity: Option<&v1::CapacitySummary>,
-) -> Value {
-    let checks = Value::from_iter(status.checks.iter().map(|check| {
-        json!({
-            "health": health_name(check.health()), "code": check.code, "text": check.text,
-            "since_ms": check.since_ms, "action": check.action,
-        })
-    }));
-    let members = Value::from_iter(metad.members.iter().map(|member| {
-        json!({"id": member.id, "address": member.address, "voter": member.voter, "matched": member.matched})
-    }));
-    let hosts = |voter| {
-        let metads = status.metads.iter().filter(|m| m.voter == voter);
-        Value::from_iter(metads.map(|m| json!({"id": m.id, "name": m.name, "address": m.address})))
-    };
-    json!({
-        "health": health_name(status.health()), "checks": checks,
-        "survives_one_node": status.survives_one_node, "name": status.name,
-        "cluster": hex::encode(&status.cluster),
-        "metad": {
-            "leader": metad.leader, "term": metad.term, "members": members, "applied": metad.applied,
-            "voters": hosts(true), "standbys": hosts(false),
-        },
-        "nodes": status.nodes, "nodes_up": status.nodes_up, "drives": status.drives,
-        "drives_up": status.drives_up, "volumes": status.volumes, "volumes_unhealthy": status.volumes_unhealthy,
-        "capacity_bytes": status.capacity, "used_bytes": status.used, "provisioned_bytes": status.provisioned,
-        "usable_bytes": capacity.map(|c| c.usable), "stored_bytes": capacity.map(|c| c.stored),
-        "usable_free_bytes": capacity.map(|c| c.usable_free),
-        "resync": {
-            "left_bytes": status.resync_left, "rate": status.resync_rate, "seconds_left": resync_seconds(status),
-            "pace": status.rebuild_pace, "share_percent": status.rebuild_share_percent,
-        },
-    })
 }

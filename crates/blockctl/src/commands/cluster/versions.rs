@@ -5,20 +5,11 @@ use crate::error::Result;
 use crate::output::{Output, list, table, text_if};
 use api::v1;
 use client::control::Rpc;
-use serde_json::{Value, json};
+use schema::json;
 
 pub async fn run(context: &Context) -> Result<Output> {
     let versions = context.control()?.call(v1::ListVersionsRequest {}, Rpc::list_versions).await?;
-    let to_json = |daemon: &v1::DaemonVersion| {
-        json!({
-            "kind": daemon.kind, "name": daemon.name, "up": daemon.up, "version": daemon.version,
-            "level_min": daemon.level_min, "level_max": daemon.level_max,
-        })
-    };
-    let json = json!({
-        "level": versions.level, "hold": versions.hold, "supported": versions.supported,
-        "daemons": Value::from_iter(versions.daemons.iter().map(to_json)),
-    });
+    let json = json::of(&versions);
     let row = |daemon: &v1::DaemonVersion| {
         [
             label(daemon),
@@ -32,7 +23,7 @@ pub async fn run(context: &Context) -> Result<Output> {
 }
 
 fn label(daemon: &v1::DaemonVersion) -> String {
-    format!("{} {}", daemon.kind, daemon.name)
+    format!("{} {}", daemon.kind(), daemon.name)
 }
 
 /// Describes the level, and what keeps it from rising.
@@ -59,7 +50,7 @@ mod tests {
     #[test]
     fn the_summary_names_the_daemons_that_are_old_or_down() {
         let node = |name: &str, up, level_max| v1::DaemonVersion {
-            kind: "blockd".into(),
+            kind: v1::DaemonKind::Blockd.into(),
             name: name.into(),
             up,
             level_max,

@@ -7,7 +7,8 @@ use crate::output::{Output, count, details, table, text_if};
 use api::v1::{self, CapacitySummary};
 use client::control::Rpc;
 use proto::text::format_size;
-use serde_json::{Value, json};
+use schema::json;
+use serde_json::Value;
 
 /// A forecast beyond this many days is shown without its number, which would suggest a precision that it lacks.
 const FORECAST_DAYS_MAX: f64 = 730.0;
@@ -25,13 +26,8 @@ impl Df {
         let sample = context.control()?.call(v1::SampleRequest {}, Rpc::sample).await?;
         let capacity = sample.capacity.unwrap_or_default();
         let nodes = Vec::from_iter(sample.nodes.into_iter().filter_map(|sample| sample.node));
-        let mut json = to_json(&capacity);
-        json["nodes"] = Value::from_iter(nodes.iter().map(|node| {
-            json!({
-                "name": node.name, "zone": node.zone, "state": node_state(node), "drives": node.drives.len(),
-                "capacity_bytes": node.capacity, "used_bytes": node.used,
-            })
-        }));
+        let mut json = json::of(&capacity);
+        json["nodes"] = Value::from_iter(nodes.iter().map(json::of));
         let rows = nodes.iter().map(|node| {
             let [capacity, used, free] =
                 [node.capacity, node.used, node.capacity.saturating_sub(node.used)].map(format_size);
@@ -48,7 +44,7 @@ impl Df {
             ]
         });
         let nodes = table(&["NODE", "ZONE", "STATE", "DRIVES", "RAW", "USED", "FREE", "USE%"], rows);
-        Ok(Output::new("df/1", json, format!("{}\n\n{nodes}", to_text(&capacity))))
+        Ok(Output::new("df/2", json, format!("{}\n\n{nodes}", to_text(&capacity))))
     }
 }
 
@@ -114,17 +110,6 @@ fn to_text(capacity: &CapacitySummary) -> String {
         ("If a node is lost", node_loss_text(capacity)),
         ("Forecast", forecast_text(capacity)),
     ])
-}
-
-/// Returns the JSON object for `capacity`.
-pub(super) fn to_json(capacity: &CapacitySummary) -> Value {
-    json!({
-        "raw_bytes": capacity.raw, "raw_used_bytes": capacity.raw_used, "copies": capacity.copies,
-        "usable_bytes": capacity.usable, "stored_bytes": capacity.stored, "usable_free_bytes": capacity.usable_free,
-        "provisioned_bytes": capacity.provisioned, "free_after_node_loss_bytes": capacity.free_after_node_loss,
-        "critical_node": Some(&capacity.critical_node).filter(|node| !node.is_empty()),
-        "growth_bytes_per_day": capacity.growth_per_day, "days_until_full": capacity.days_until_full,
-    })
 }
 
 #[cfg(test)]

@@ -1,8 +1,6 @@
 //! Formatting of rates and latencies.
 
-use api::v1::IoRates;
 use proto::text::format_size;
-use serde_json::{Value, json};
 
 /// Formats operations per second. A low rate keeps a decimal place, so that it differs from none.
 pub fn per_second(rate: f64) -> String {
@@ -43,17 +41,6 @@ pub fn percent(part: u64, whole: u64) -> String {
         .checked_div(whole.into())
         .map(|percent| format!("{percent}%"))
         .unwrap_or_default()
-}
-
-/// Returns the JSON object for `io`.
-pub fn to_json(io: &IoRates) -> Value {
-    json!({
-        "read_iops": io.read_iops, "write_iops": io.write_iops, "flush_iops": io.flush_iops,
-        "read_bytes_per_second": io.read_bytes_per_second, "write_bytes_per_second": io.write_bytes_per_second,
-        "read_latency_seconds": io.read_latency_seconds, "write_latency_seconds": io.write_latency_seconds,
-        "flush_latency_seconds": io.flush_latency_seconds, "p99_latency_seconds": io.p99_latency_seconds,
-        "errors_per_second": io.errors_per_second,
-    })
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! `blockctl token`: the tokens for the dashboard, the HTTP API and the metrics pages.
 
-use crate::commands::user::{confirm_leaving_project, describe_role, join_role, split_role};
+use crate::commands::user::{confirm_leaving_project, describe_role, join_role};
 use crate::context::Context;
 use crate::error::Result;
 use crate::output::{Format, Output, now_ms, table, text_if};
@@ -8,7 +8,7 @@ use crate::values;
 use api::v1;
 use client::control::{Rpc, request_id};
 use proto::text::format_date;
-use serde_json::{Value, json};
+use schema::json;
 use std::time::Duration;
 
 #[derive(clap::Subcommand, Debug)]
@@ -95,9 +95,9 @@ impl Create {
             let (name, role, until) = (&token.name, describe_role(&token.role), until.unwrap_or_default());
             eprintln!("Created token {name} with role {role}{until}. Its secret cannot be shown again.");
         }
-        let mut json = to_json(&token);
+        let mut json = json::of(&token);
         json["token"] = secret.as_str().into();
-        Ok(Output::new("token.create/1", json, secret))
+        Ok(Output::new("token.create/2", json, secret))
     }
 }
 
@@ -105,21 +105,13 @@ fn has_expired(token: &v1::ApiToken) -> bool {
     token.expires_ms.is_some_and(|expires| expires <= now_ms())
 }
 
-fn to_json(token: &v1::ApiToken) -> Value {
-    let (role, project) = split_role(&token.role);
-    json!({
-        "name": token.name, "role": role, "project": project, "created_ms": token.created_ms,
-        "expires_ms": token.expires_ms, "expired": has_expired(token),
-    })
-}
-
 async fn list(context: &Context) -> Result<Output> {
     let tokens = context.control()?.call(v1::ListApiTokensRequest {}, Rpc::list_api_tokens).await?.tokens;
-    let json = json!({"tokens": Value::from_iter(tokens.iter().map(to_json))});
+    let json = json::of(&v1::ApiTokens { tokens: tokens.clone() });
     let rows = tokens.into_iter().map(|token| {
         let expires = token.expires_ms.map_or_else(|| "never".into(), format_date);
         let expires = expires + &text_if(has_expired(&token), " (expired)");
         [token.name, describe_role(&token.role), format_date(token.created_ms), expires]
     });
-    Ok(Output::new("token.list/1", json, table(&["NAME", "ROLE", "CREATED", "EXPIRES"], rows)))
+    Ok(Output::new("token.list/2", json, table(&["NAME", "ROLE", "CREATED", "EXPIRES"], rows)))
 }

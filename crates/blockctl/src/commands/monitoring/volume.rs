@@ -3,7 +3,7 @@
 //! The current rates come from the leader's sample. The longer periods are kept only by the node on which the volume
 //! is attached, so the leader has to ask the nodes for them.
 
-use super::rates::{self, latency, mean_latency, per_second, throughput};
+use super::rates::{latency, mean_latency, per_second, throughput};
 use crate::commands::volume::{fetch, used_text};
 use crate::context::Context;
 use crate::error::Result;
@@ -13,6 +13,7 @@ use api::telemetry::REPORT_INTERVAL;
 use api::v1::{self, IoTotals, OperationTotals};
 use client::control::{Control, DEFAULT_TIMEOUT, Rpc};
 use proto::text::format_size;
+use schema::json;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -56,7 +57,7 @@ impl Report {
     async fn fetch(control: &Control, name: &str) -> Result<Report> {
         let volume = fetch(control, name).await?;
         let mut nodes = Vec::new();
-        if guest(&volume).is_some_and(|session| session.node_up) {
+        if volume.guest().is_some_and(|session| session.node_up) {
             let request = v1::ExamineRequest { volume: volume.name.clone(), ..Default::default() };
             let control = control.with_timeout(DEFAULT_TIMEOUT).with_attempt_timeout(EXAMINE_TIMEOUT);
             nodes = control.call(request, Rpc::examine).await?.nodes;
@@ -64,7 +65,7 @@ impl Report {
         let sample = control.call(v1::SampleRequest {}, Rpc::sample).await?;
         let is_reporting =
             |id| sample.nodes.iter().any(|n| n.reporting && n.node.as_ref().is_some_and(|n| n.id == id));
-        let is_known = guest(&volume).is_none_or(|session| is_reporting(session.node));
+        let is_known = volume.guest().is_none_or(|session| is_reporting(session.node));
         let now = sample.volumes.into_iter().find(|sample| sample.name == volume.name);
         Ok(Report {
             now: now.or_else(|| is_known.then(Default::default)),
@@ -77,7 +78,7 @@ impl Report {
 
     fn to_text(&self) -> String {
         let (volume, now) = (&self.volume, self.now.clone().unwrap_or_default());
-        let attached = match guest(volume) {
+        let attached = match volume.guest() {
             None => "no, so there are no I/O statistics".into(),
             Some(session) if !session.node_up => format!("on {}, which is down", session.node_name),
             Some(session) if self.now.is_none() => {
@@ -86,12 +87,12 @@ impl Report {
             Some(_) if now.nodes.len() > 1 => format!("on {}", list(&now.nodes)),
             Some(session) => format!("on {}", session.node_name),
         };
-        let has_rates = self.now.is_some() && guest(volume).is_some();
+        let has_rates = self.now.is_some() && volume.guest().is_some();
         let age = latency(now.oldest_request_ms as f64 / 1000.0);
         let in_flight =
             count(now.in_flight, "request") + &text_if(!age.is_empty(), format!(", the oldest for {age}"));
         let mut sections = vec![details(&[
-            ("Volume", format!("{} ({})", volume.name, volume.state)),
+            ("Volume", format!("{} ({})", volume.name, volume.state())),
             ("Size", exact_size(volume.size)),
             ("Used", used_text(volume.used)),
             ("Attached", attached),
@@ -110,17 +111,13 @@ impl Report {
     fn to_json(&self) -> Value {
         let (volume, now) = (&self.volume, self.now.as_ref());
         json!({
-            "name": volume.name, "state": volume.state, "size_bytes": volume.size, "used_bytes": volume.used,
-            "attached": guest(volume).map(|session| &session.node_name),
+            "name": volume.name, "state": volume.state().to_string(), "size_bytes": volume.size, "used_bytes": volume.used,
+            "attached": volume.guest().map(|session| &session.node_name),
             "in_flight": now.map(|now| now.in_flight), "oldest_request_ms": now.map(|now| now.oldest_request_ms),
-            "io": now.map(|now| rates::to_json(&now.io.unwrap_or_default())),
+            "io": now.map(|now| json::of(&now.io.unwrap_or_default())),
             "last_minute": self.recent.as_ref().map(totals_json), "total": self.total.as_ref().map(totals_json),
         })
     }
-}
-
-fn guest(volume: &v1::Volume) -> Option<&v1::Session> {
-    volume.session.as_ref().filter(|session| session.kind() == v1::SessionKind::Guest)
 }
 
 /// Adds up the totals of two periods that end at the same time.

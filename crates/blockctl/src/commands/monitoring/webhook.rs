@@ -7,7 +7,7 @@ use crate::error::{Failure, Result};
 use crate::output::{Output, details};
 use api::v1;
 use client::control::{Control, Rpc, request_id};
-use serde_json::{Value, json};
+use schema::json;
 
 #[derive(clap::Subcommand, Debug)]
 #[command(infer_subcommands = true)]
@@ -40,7 +40,7 @@ impl Command {
             Command::Set { url } => set(context, url).await,
             Command::Show => {
                 let webhook = fetch(&context.control()?).await?;
-                Ok(Output::new("webhook.show/1", to_json(&webhook), to_text(&webhook)))
+                Ok(Output::new("webhook.show/1", json::of(&webhook), to_text(&webhook)))
             }
             Command::Test => {
                 let change = context.change("post a test message to the webhook")?;
@@ -49,7 +49,7 @@ impl Command {
                     return Ok(change.preview());
                 };
                 let text = format!("Posted a test message to {}", webhook.origin);
-                Ok(Output::new("webhook.test/1", to_json(&webhook), text))
+                Ok(Output::new("webhook.test/1", json::of(&webhook), text))
             }
             Command::Remove => {
                 let change = context.change("remove the webhook")?;
@@ -79,7 +79,7 @@ async fn set(context: &Context, mut url: String) -> Result<Output> {
     let webhook = fetch(change.control()).await?;
     let text =
         format!("Set the webhook to a URL at {}\nTo try it, run: blockctl webhook test", webhook.origin);
-    Ok(Output::new("webhook.set/1", to_json(&webhook), text))
+    Ok(Output::new("webhook.set/1", json::of(&webhook), text))
 }
 
 async fn fetch(control: &Control) -> Result<v1::Webhook> {
@@ -96,10 +96,4 @@ fn to_text(webhook: &v1::Webhook) -> String {
         ("URL SHA-256", webhook.url_sha256.clone()),
         ("Last error", error.into()),
     ])
-}
-
-fn to_json(webhook: &v1::Webhook) -> Value {
-    let [origin, url_sha256, last_error] = [&webhook.origin, &webhook.url_sha256, &webhook.last_error]
-        .map(|text| Some(text).filter(|text| !text.is_empty()));
-    json!({"origin": origin, "url_sha256": url_sha256, "last_error": last_error})
 }

@@ -309,18 +309,13 @@ async fn events(control: &Control, limit: usize) -> Result<Output> {
     events.retain(|event| event.kind.starts_with(LIFECYCLE_EVENTS));
     let events = &events[events.len().saturating_sub(limit)..];
     let row = |event: &v1::Event| {
-        [event.number.to_string(), ago(event.time_ms), event.severity.clone(), event.text.clone()]
+        [event.number.to_string(), ago(event.time_ms), event.severity().to_string(), event.text.clone()]
     };
-    let to_json = |event: &v1::Event| {
-        json!({
-            "number": event.number, "time_ms": event.time_ms, "severity": event.severity, "kind": event.kind,
-            "text": event.text,
-        })
-    };
+
     let text = table(&["NUMBER", "TIME", "SEVERITY", "EVENT"], events.iter().map(row));
     Ok(Output::new(
         "lifecycle.events/1",
-        json!({"events": Value::from_iter(events.iter().map(to_json))}),
+        json!({"events": Value::from_iter(events.iter().map(schema::json::of))}),
         text,
     ))
 }

@@ -26,12 +26,11 @@ struct JobWait {
 
 impl JobWait {
     /// Waits for `job` if requested. Otherwise, reports that it has started.
-    async fn finish(&self, control: &Control, schema: &str, volume: &str, job: &v1::Job) -> Result<Output> {
+    async fn finish(&self, control: &Control, schema: &str, job: &v1::Job) -> Result<Output> {
         if let Some(timeout) = self.wait {
             return job::wait(control, job.id, timeout).await;
         }
-        let json = json!({"name": volume, "job": format!("j{}", job.id)});
-        Ok(Output::new(schema, json, job::started(schema, job).text))
+        Ok(job::started(schema, job))
     }
 }
 
@@ -106,7 +105,7 @@ impl Resize {
             return Ok(change.preview());
         };
         if let Some(shrink) = resized.job {
-            return job.finish(control, "volume.resize/1", &volume, &shrink).await;
+            return job.finish(control, "volume.resize/2", &shrink).await;
         }
         wait_until_ready(control, &volume).await?;
         let size = super::fetch(control, &volume).await?.size;
@@ -118,7 +117,7 @@ impl Resize {
                 " and requested that its clients reconnect (the node logs any that it cannot disconnect)";
         }
         Ok(Output::new(
-            "volume.resize/1",
+            "volume.resize/2",
             json!({"name": volume, "size_bytes": size, "message": message}),
             message,
         ))
@@ -162,6 +161,6 @@ impl Flatten {
         let Some(flatten) = change.send(request, Rpc::flatten_volume).await? else {
             return Ok(change.preview());
         };
-        self.job.finish(change.control(), "volume.flatten/1", &self.volume, &flatten).await
+        self.job.finish(change.control(), "volume.flatten/2", &flatten).await
     }
 }

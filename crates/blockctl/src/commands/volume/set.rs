@@ -8,7 +8,8 @@ use crate::output::{Output, count, table};
 use crate::values;
 use api::v1;
 use client::control::{Rpc, request_id};
-use serde_json::{Value, json};
+use schema::json;
+use serde_json::json;
 
 /// Show the properties of a volume, and where each value comes from.
 ///
@@ -36,12 +37,10 @@ impl Get {
             .fix(format!("blockctl volume get {} shows all", self.volume)));
         }
         all.retain(|property| keys.is_empty() || keys.contains(&property.key));
-        let json = Value::from_iter(
-            all.iter().map(|p| (p.key.clone(), json!({"value": p.value, "source": p.source}))),
-        );
+        let json = json::of(&v1::VolumeProperties { properties: all.clone() });
         let text =
             table(&["PROPERTY", "VALUE", "SOURCE"], all.into_iter().map(|p| [p.key, p.value, p.source]));
-        Ok(Output::new("volume.get/1", json!({"name": self.volume, "properties": json}), text))
+        Ok(Output::new("volume.get/2", json, text))
     }
 }
 

@@ -10,7 +10,7 @@ use crate::values;
 use api::v1;
 use client::control::{Control, Rpc, request_id};
 use proto::text::{format_duration, format_size};
-use serde_json::{Value, json};
+use schema::json;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -36,9 +36,8 @@ pub struct Space {
 
 impl Space {
     pub async fn run(self, context: &Context) -> Result<Output> {
-        let start = Instant::now();
         let space = measure(&context.control()?, &self.volume, self.timeout).await?;
-        Ok(format_space(&space, start.elapsed()))
+        Ok(format_space(&space))
     }
 }
 
@@ -81,9 +80,9 @@ fn missing_chunks_warning(space: &v1::VolumeSpace) -> String {
     text_if(*missing > 0, warning)
 }
 
-fn format_space(space: &v1::VolumeSpace, elapsed: Duration) -> Output {
+fn format_space(space: &v1::VolumeSpace) -> Output {
     let per_replica = |one, all| format!("{} per replica, {} in total", format_size(one), format_size(all));
-    let shared = space.referenced.saturating_sub(space.exclusive);
+
     let full_name = |snapshot: &v1::SnapshotSpace| {
         // The state from which a volume was cloned directly is retained without a name.
         (!snapshot.name.is_empty()).then(|| format!("{}@{}", space.name, snapshot.name))
@@ -116,23 +115,10 @@ fn format_space(space: &v1::VolumeSpace, elapsed: Duration) -> Output {
             count(replicas, "replica")
         );
     }
-    let snapshots = Value::from_iter(space.snapshots.iter().map(|snapshot| {
-        let mut json = snapshot_json(snapshot);
-        json["name"] = full_name(snapshot).into();
-        json["branch"] = snapshot.branch.into();
-        json["generation"] = snapshot.generation.into();
-        json
-    }));
+
     let complete = space.chunks_missing == 0 && missing == 0;
-    let json = json!({
-        "name": space.name, "complete": complete, "size_bytes": space.size, "referenced_bytes": space.referenced,
-        "exclusive_bytes": space.exclusive, "shared_bytes": shared, "snapshots": snapshots,
-        "used_bytes": space.allocated, "to_free_bytes": space.reclaimable,
-        "all_copies": {"used_bytes": space.allocated_all, "to_free_bytes": space.reclaimable_all},
-        "chunk_count": space.chunks, "missing_chunks": space.chunks_missing, "replica_count": replicas,
-        "missing_replicas": missing, "parent": space.parent, "seconds": elapsed.as_secs_f64(),
-    });
-    Output::new("volume.space/1", json, text).fail_unless(complete)
+
+    Output::new("volume.space/2", json::of(space), text).fail_unless(complete)
 }
 
 /// Formats referenced bytes with their exclusive and shared parts.
@@ -146,14 +132,6 @@ pub fn referenced_text(referenced: u64, exclusive: u64) -> String {
 pub fn required_by(snapshot: &v1::SnapshotSpace) -> String {
     let own_volume = snapshot.rollback_base.then_some("the volume itself");
     list(&snapshot.clones.iter().map(String::as_str).chain(own_volume).collect::<Vec<_>>())
-}
-
-pub fn snapshot_json(snapshot: &v1::SnapshotSpace) -> Value {
-    json!({
-        "referenced_bytes": snapshot.referenced, "exclusive_bytes": snapshot.exclusive,
-        "shared_bytes": snapshot.referenced.saturating_sub(snapshot.exclusive), "frees_bytes": snapshot.freed_by_delete,
-        "clones": snapshot.clones, "required_by_volume": snapshot.rollback_base,
-    })
 }
 
 /// Returns the cells of the columns EXCLUSIVE, SHARED and FREES.
@@ -231,7 +209,7 @@ mod tests {
 
     #[test]
     fn snapshots_are_listed_with_their_usage_and_dependents() {
-        let Output { text, json, exit } = format_space(&measured(), Duration::from_secs(1));
+        let Output { text, json, exit } = format_space(&measured());
         for line in [
             "Referenced:   320 KiB (128 KiB exclusive, 192 KiB shared)\n",
             "Used:         448 KiB per replica, 1.3 MiB in total\n",
@@ -241,18 +219,18 @@ mod tests {
         ] {
             assert!(text.contains(line), "{line}{text}");
         }
-        assert!(!text.contains("INCOMPLETE") && exit == 0 && json["complete"] == true);
+        assert!(!text.contains("INCOMPLETE") && exit == 0);
         assert_eq!(json["snapshots"][1]["required_by_volume"], true);
-        assert_eq!(json["snapshots"][2]["name"], Value::Null);
+        assert_eq!(json["snapshots"][2]["snapshot"], serde_json::Value::Null);
     }
 
     #[test]
     fn an_incomplete_measurement_warns_and_fails() {
         let incomplete = v1::VolumeSpace { chunks_missing: 1, replicas_missing: 3, ..measured() };
-        let output = format_space(&incomplete, Duration::from_secs(1));
+        let output = format_space(&incomplete);
         assert!(output.text.contains("all figures for v omit 1 of 4 chunks"), "{}", output.text);
         assert!(output.text.contains("the totals omit 3 of 15 replicas"), "{}", output.text);
-        assert_eq!((output.exit, &output.json["complete"]), (exit::FAILURE, &Value::Bool(false)));
+        assert_eq!(output.exit, exit::FAILURE);
         let mut usage = SnapshotUsage::default();
         usage.add(v1::VolumeSpace { chunks_missing: 0, ..incomplete.clone() });
         assert_eq!(

@@ -2,11 +2,12 @@
 
 use crate::context::Context;
 use crate::error::Result;
-use crate::output::{Format, Output, count, drive_id, list, table, text_if};
+use crate::output::{Format, Output, count, list, table, text_if};
 use api::v1;
 use client::control::{Rpc, request_id};
 use proto::text::{format_date, format_size};
-use serde_json::{Value, json};
+use schema::json;
+use serde_json::Value;
 use std::io::IsTerminal;
 
 /// Continue with outdated replicas after all in-sync replicas of a volume are lost for good.
@@ -92,16 +93,7 @@ fn describe(plan: &v1::StalePlan) -> String {
 }
 
 fn to_json(plan: &v1::StalePlan, accepted: bool) -> Value {
-    let range = |range: &v1::StaleRange| {
-        json!({
-            "volume": range.branch, "first_chunk": range.first, "chunks": range.chunks,
-            "chunk_bytes": range.chunk_bytes, "drive": drive_id(range.drive), "node": range.node_name,
-            "stale_since_ms": range.stale_since_ms, "first_incomplete_snapshot": range.first_incomplete_snapshot,
-            "missed_flatten": range.missed_flatten, "lost_nodes": range.lost_nodes,
-        })
-    };
-    json!({
-        "accepted": accepted, "ranges": Value::from_iter(plan.ranges.iter().map(range)),
-        "incomplete_snapshots": plan.snapshots, "fenced_volumes": plan.volumes, "parents": plan.parents,
-    })
+    let mut json = json::of(plan);
+    json["accepted"] = accepted.into();
+    json
 }

@@ -7,6 +7,7 @@ use crate::output::{Output, ago, list, table, text_if};
 use api::v1;
 use client::control::{Rpc, request_id};
 use proto::text::{format_date, format_size};
+use schema::json;
 use serde_json::{Value, json};
 
 /// Delete a volume, or all volumes that options select.
@@ -138,14 +139,7 @@ fn format_trash(volumes: &[v1::TrashedVolume]) -> Output {
         ]
     });
     let text = table(&["ID", "NAME", "SIZE", "SNAPSHOTS", "DELETED", "RETAINED UNTIL", "REQUIRED BY"], rows);
-    let json = Value::from_iter(volumes.iter().map(|volume| {
-        json!({
-            "id": format!("v{}", volume.id), "name": volume.name, "size_bytes": volume.size,
-            "snapshots": volume.snapshots, "trashed_ms": volume.trashed_ms,
-            "retained_until_ms": volume.until_ms, "clones": volume.clones,
-        })
-    }));
-    Output::new("volume.trash/1", json!({"volumes": json}), text)
+    Output::new("volume.trash/1", json::of(&v1::Trash { volumes: volumes.to_vec() }), text)
 }
 
 #[cfg(test)]

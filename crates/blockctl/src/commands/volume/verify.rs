@@ -11,7 +11,7 @@ use crate::values;
 use api::v1;
 use client::control::{Control, Rpc, request_id};
 use proto::text::{format_duration, format_size};
-use serde_json::json;
+use schema::json;
 use std::time::{Duration, Instant};
 
 /// The time allowed for a session to open and accept the request.
@@ -139,17 +139,6 @@ fn describe(faulty: &v1::FaultyDrive) -> String {
     format!("drive {drive} on {node}: {}, first at byte {offset}", faults.join(" and "))
 }
 
-fn to_json(faulty: &[v1::FaultyDrive]) -> Vec<serde_json::Value> {
-    let convert = |faulty: &v1::FaultyDrive| {
-        json!({
-            "drive": drive_id(faulty.drive), "node": faulty.node_name,
-            "differing_extents": faulty.differing_extents, "corrupt_extents": faulty.corrupt_extents,
-            "first_offset": faulty.first_offset,
-        })
-    };
-    faulty.iter().map(convert).collect()
-}
-
 fn format_result(
     name: &str,
     state: &v1::Verification,
@@ -173,12 +162,10 @@ fn format_result(
     if !state.error.is_empty() {
         lines.push(format!("Verification of volume {name} stopped after {checked}: {}", state.error));
     }
-    let json = json!({
-        "name": name, "clean": clean, "checked_bytes": state.checked_bytes, "total_bytes": state.total_bytes,
-        "faulty": to_json(&state.faulty), "repaired": to_json(repaired), "error": state.error,
-        "seconds": seconds,
-    });
-    Output::new("volume.verify/1", json, lines.join("\n")).fail_unless(clean)
+    let mut json = json::of(state);
+    json["clean"] = clean.into();
+    json["repaired"] = repaired.iter().map(json::of).collect();
+    Output::new("volume.verify/2", json, lines.join("\n")).fail_unless(clean)
 }
 
 #[cfg(test)]

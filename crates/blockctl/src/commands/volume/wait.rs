@@ -27,7 +27,7 @@ pub struct Wait {
     /// State to wait for: ready (can be attached), healthy (all replicas in sync), attached, detached or
     /// deleted.
     #[arg(long, default_value = "healthy")]
-    state: String,
+    state: v1::WaitFor,
     /// Maximum time to wait.
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = values::duration)]
     timeout: Duration,
@@ -36,19 +36,28 @@ pub struct Wait {
 impl Wait {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let Wait { volume, state, timeout } = self;
-        let seconds = wait_for(&context.control()?, &volume, &state, timeout).await?.as_secs_f64();
+        let seconds = wait_for(&context.control()?, &volume, state, timeout).await?.as_secs_f64();
         let text = format!("Volume {volume} is {state} (waited {seconds:.1}s)");
-        Ok(Output::new("volume.wait/1", json!({"name": volume, "state": state, "seconds": seconds}), text))
+        Ok(Output::new(
+            "volume.wait/1",
+            json!({"name": volume, "state": state.to_string(), "seconds": seconds}),
+            text,
+        ))
     }
 }
 
 /// Waits until the replicas of a new, grown or rolled-back volume exist.
 pub async fn wait_until_ready(control: &Control, name: &str) -> Result<()> {
-    wait_for(control, name, "ready", READY_TIMEOUT).await.map(drop)
+    wait_for(control, name, v1::WaitFor::Ready, READY_TIMEOUT).await.map(drop)
 }
 
 /// Waits until the volume is in `state`, reports progress meanwhile, and returns the time that it took.
-pub async fn wait_for(control: &Control, name: &str, state: &str, timeout: Duration) -> Result<Duration> {
+pub async fn wait_for(
+    control: &Control,
+    name: &str,
+    state: v1::WaitFor,
+    timeout: Duration,
+) -> Result<Duration> {
     let start = Instant::now();
     let mut progress = Progress::new();
     loop {
@@ -69,7 +78,7 @@ pub async fn wait_for(control: &Control, name: &str, state: &str, timeout: Durat
                 .fix(format!("blockctl volume show {name}")));
         }
         // A volume that is being deleted may be gone by now, and fetching it would fail.
-        if progress.is_due() && state != "deleted" {
+        if progress.is_due() && state != v1::WaitFor::Deleted {
             let volume = fetch(control, name).await?;
             progress.report(0, 0, || status_line(&volume));
         }
@@ -78,7 +87,8 @@ pub async fn wait_for(control: &Control, name: &str, state: &str, timeout: Durat
 }
 
 fn status_line(volume: &v1::Volume) -> String {
-    let v1::Volume { name, state, unhealthy_chunks: unhealthy, chunks, .. } = volume;
+    let state = volume.state();
+    let v1::Volume { name, unhealthy_chunks: unhealthy, chunks, .. } = volume;
     let resync = resync_text(volume).map(|resync| format!(", resync: {resync}")).unwrap_or_default();
     format!("{name} is {state}, {unhealthy} of {} unhealthy{resync}", count(chunks, "chunk"))
 }

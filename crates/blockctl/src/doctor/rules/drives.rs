@@ -7,7 +7,7 @@ use crate::doctor::evidence::Evidence;
 use crate::doctor::render::milliseconds;
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope};
 use crate::output::{count, drive_id};
-use api::v1::{CapacitySummary, Drive, DriveSample, IoRates};
+use api::v1::{self, CapacitySummary, Drive, DriveSample, IoRates};
 use proto::health_codes;
 use proto::text::format_size;
 
@@ -41,7 +41,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             _ => finding,
         }
     });
-    let is_up = |drive: &Drive| matches!(&*drive.state, "up" | "draining");
+    let is_up = |drive: &Drive| matches!(drive.state(), v1::DriveState::Up | v1::DriveState::Draining);
     let (up, all) = (evidence.drives().filter(|(drive, _)| is_up(drive)).count(), evidence.drives().count());
     let smart = evidence.drives().filter(|(_, sample)| sample.health.is_some()).count();
     let slowest =
@@ -196,7 +196,7 @@ fn explain_usage(evidence: &Evidence, finding: Finding, drive: &Drive) -> Findin
     let has_spare_node =
         evidence.sample.capacity.as_ref().is_some_and(|all| all.free_after_node_loss.is_some());
     let is_target = |other: &&Drive| {
-        other.state == "up"
+        other.state() == v1::DriveState::Up
             && (has_spare_node || other.node == drive.node)
             && percent(other) + MUCH_EMPTIER_PERCENT <= percent(drive)
     };

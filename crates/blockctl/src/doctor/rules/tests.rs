@@ -5,6 +5,7 @@ use crate::doctor::evidence::{Evidence, Metad};
 use crate::doctor::render;
 use crate::doctor::report::{Area, Finding};
 use crate::error::Failure;
+use api::v1;
 use api::v1::*;
 use proto::ErrorCode;
 
@@ -30,7 +31,7 @@ fn healthy() -> Evidence {
         NodeSample { node, reporting: true, certificate_expires_ms: expires_ms, ..Default::default() }
     };
     let drive = |node: u32| {
-        let (id, node_name, state) = (node.into(), format!("h{node}"), "up".into());
+        let (id, node_name, state) = (node.into(), format!("h{node}"), api::v1::DriveState::Up.into());
         let drive = Drive { id, node, node_name, state, capacity: 100, used: 10, ..Default::default() };
         DriveSample { drive: Some(drive), ..Default::default() }
     };
@@ -106,8 +107,10 @@ impl Evidence {
     /// Selects a volume that is attached on `h1` and has its replicas on `h1` to `h3`.
     fn select_volume(&mut self, write_latency_ms: u64) {
         let session = Some(Session { node: 1, kind: SessionKind::Guest.into(), ..Default::default() });
-        let shares = (1..=3).map(|node| DriveShare { node, drive: node.into(), chunks: 1 }).collect();
-        let (name, state) = ("web".to_owned(), "healthy".into());
+        let shares = (1..=3)
+            .map(|node| DriveShare { node, drive: node.into(), chunks: 1, ..Default::default() })
+            .collect();
+        let (name, state) = ("web".to_owned(), api::v1::VolumeState::Healthy.into());
         self.volume_name = Some(name.clone());
         self.volume = Some(Volume { name, state, session, shares, chunks: 1, ..Default::default() });
         let write = OperationTotals {
@@ -243,8 +246,12 @@ fn a_node_of_an_older_release_is_a_gap_and_not_a_fault() {
             LinkProbe { peer: 4, small_error: "closed".into(), unsupported: true, ..Default::default() };
     }
     evidence.sample.nodes[3].reporting = false;
-    let old =
-        DaemonVersion { kind: "blockd".into(), name: "h4".into(), version: "1".into(), ..Default::default() };
+    let old = DaemonVersion {
+        kind: v1::DaemonKind::Blockd.into(),
+        name: "h4".into(),
+        version: "1".into(),
+        ..Default::default()
+    };
     evidence.versions = Some(Versions { daemons: vec![old], ..Default::default() });
     let output = render::output(&diagnose(&evidence));
     assert!(
@@ -360,8 +367,10 @@ fn problems_off_a_volumes_path_are_not_its_verdict() {
     evidence.link(1, 3).large_error = "timed out".into();
     evidence.add_check(Health::Err, "VOLUME_STALLED", "I/O of volume web@monday on node h1 is stalled");
     assert_eq!(evidence.codes(), ["LINK_MTU_MISMATCH", "VOLUME_STALLED"]);
-    evidence.parents =
-        vec![Volume { shares: vec![DriveShare { node: 4, drive: 4, chunks: 1 }], ..Default::default() }];
+    evidence.parents = vec![Volume {
+        shares: vec![DriveShare { node: 4, drive: 4, chunks: 1, ..Default::default() }],
+        ..Default::default()
+    }];
     assert!(evidence.codes().contains(&"NODE_DOWN".into()));
 }
 

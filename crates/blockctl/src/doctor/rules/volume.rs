@@ -6,7 +6,7 @@ use crate::doctor::evidence::Evidence;
 use crate::doctor::render::milliseconds;
 use crate::doctor::report::{Area, Finding, Latency, Rank, Replica, Report, Scope, Stage, VolumePath};
 use crate::output::drive_id;
-use api::v1::{DriveShare, IoRates, OperationTotals, SessionKind, Volume};
+use api::v1::{DriveShare, IoRates, OperationTotals, SessionKind, Volume, VolumeState};
 use proto::health_codes;
 
 /// A volume is slow above this mean latency, if it has had enough requests to tell.
@@ -23,7 +23,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     let mut path = VolumePath { name: name.clone(), ..VolumePath::default() };
     if let Some(volume) = &evidence.volume {
         let guest = guest_node(volume);
-        path.state = Some(volume.state.clone());
+        path.state = Some(volume.state().to_string());
         path.attached_on = guest.map(|node| evidence.node_name(node));
         path.replicas = volume.shares.iter().map(|share| replica(evidence, volume, share)).collect();
         path.replicas.sort_by(|a, b| a.node.cmp(&b.node));
@@ -89,8 +89,10 @@ fn replica(evidence: &Evidence, volume: &Volume, share: &DriveShare) -> Replica 
 }
 
 fn redundancy(volume: &Volume) -> Option<Finding> {
-    let Volume { name, state, lowest_in_sync, copies, .. } = volume;
-    if volume.faults.is_empty() && matches!(&**state, "healthy" | "creating" | "growing") {
+    let Volume { name, lowest_in_sync, copies, .. } = volume;
+    if volume.faults.is_empty()
+        && matches!(volume.state(), VolumeState::Healthy | VolumeState::Creating | VolumeState::Growing)
+    {
         return None;
     }
     let finding = |code, problem: &str| Finding::new(Area::Volumes, code, format!("Volume {name} {problem}"));

@@ -1,8 +1,8 @@
 //! The real leader and state machine, with nodes that are only a model. Commands commit at once, without Raft.
 
 use crate::session::Session;
-use meta::{AdminRequest, AdminResponse, Command, MetaState, Op, Response, Setting};
-use meta::{Service, ServiceEffect, ServiceEvent, Token};
+use leader::{AdminRequest, Service, ServiceEffect, ServiceEvent, Token};
+use meta::{AdminResponse, Command, MetaState, Op, Response, Setting};
 use proto::compat::FeatureLevel;
 use proto::control::{DriveStatus, MetaRequest, MetaResponse, SessionKind, VolumeRef, WatchUpdate};
 use proto::{BranchId, ClusterId, DriveId, LogIndex, MountId, NodeId, ProcessNumber, RequestId, Span, Time};

@@ -2,7 +2,8 @@
 
 use crate::cluster::{Cluster, DOWN_OUT, DRIVES_PER_NODE, HEARTBEAT_EVERY, drives_of};
 use crate::{Results, cpu_seconds, session};
-use meta::{AdminRequest, Class};
+use leader::AdminRequest;
+use meta::Class;
 use proto::limits::{CHUNK_SHIFT_DEFAULT, DOWN_OUT_DEFAULT, HEARTBEAT_INTERVAL};
 use proto::{BranchId, DriveId, NodeId, Span};
 use std::collections::{BTreeMap, BTreeSet};

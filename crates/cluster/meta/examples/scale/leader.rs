@@ -5,11 +5,12 @@
 use crate::cluster::{Cluster, PROCESS, drives_of};
 use crate::session::{self, Session};
 use crate::{Results, cpu_seconds};
+use leader::AdminRequest;
+use leader::placement::{Candidate, Placer};
 use meta::command::Plan;
 use meta::model::DownCause;
-use meta::placement::{Candidate, Placer};
 use meta::pools::PoolOp;
-use meta::{AdminRequest, AdminResponse, Class, MetaState, Op, Response, Setting};
+use meta::{AdminResponse, Class, MetaState, Op, Response, Setting};
 use proto::control::{MetaResponse, SessionKind, VolumeRef};
 use proto::limits::{CHUNK_SHIFT_DEFAULT, DOWN_OUT_DEFAULT};
 use proto::{BranchId, Geometry, NodeId, Span};

@@ -405,7 +405,7 @@ pub enum Op {
     /// power failure.
     LossAccept { volume: VolumeId, reason: String, branches: Vec<BranchId> },
     /// Makes the most recent stale replica in-sync for each chunk of the volume whose in-sync replicas are all
-    /// down. `fingerprint` is that of the [`StalePlan`](crate::stale::StalePlan) which the administrator confirmed.
+    /// down. `fingerprint` is that of the plan which the administrator confirmed.
     StaleAccept { volume: VolumeId, fingerprint: u64, reason: String },
     /// Withdraws an accepted loss once a session is serving, so that it does not apply to later sessions.
     LossAcceptanceExpired { branch: BranchId, epoch: Epoch },

@@ -1,16 +1,17 @@
-//! The types that cross the crate's boundary: requests, commands, responses, errors and status views.
+//! The types that cross the crate's boundary.
 //!
-//! An [`admin::AdminRequest`] is either answered from a [`view`], or translated into a [`command::Command`].
-//! Applying the command yields an [`answer::Response`], which may be a [`refusal::AdminRefusal`]. The messages
-//! exchanged with nodes are defined in [`proto::control`].
+//! Applying a [`command::Command`] yields an [`answer::Response`], which may be a [`refusal::AdminRefusal`]. The
+//! messages exchanged with nodes are defined in [`proto::control`].
 
-pub mod admin;
 pub mod answer;
 pub mod command;
 pub mod refusal;
-pub(crate) mod refusal_text;
-pub mod stale;
+pub mod refusal_text;
 pub mod validate;
-pub mod view;
 
 pub(crate) use proto::text::count as counted;
+
+/// Sums byte counts with saturation, because values reported by nodes must not cause an overflow.
+pub fn total(bytes: impl Iterator<Item = u64>) -> u64 {
+    bytes.fold(0, u64::saturating_add)
+}

@@ -563,7 +563,7 @@ impl AdminRefusal {
 }
 
 /// Joins the first few names, and counts the rest.
-pub(crate) fn abbreviate(names: &[String]) -> String {
+pub fn abbreviate(names: &[String]) -> String {
     const NAMES_SHOWN_MAX: usize = 10;
     let more = if names.len() > NAMES_SHOWN_MAX {
         format!(" and {} more", names.len() - NAMES_SHOWN_MAX)

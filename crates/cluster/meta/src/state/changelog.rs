@@ -12,7 +12,7 @@ const CHANGES_MAX: usize = 4096;
 
 /// The part of the state that a command changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Change {
+pub enum Change {
     /// A node or drive was added, removed or changed.
     Nodes,
     /// The set of maintenance sessions assigned to the node.
@@ -21,6 +21,7 @@ pub(crate) enum Change {
     Opened(BranchId, Epoch),
     /// Chunk configurations were changed by something other than the branch's session.
     Chunks(BranchId, Vec<ChunkIndex>),
+    /// The size of the branch has changed.
     Resized(BranchId),
     /// The node's session on the branch was superseded by this epoch.
     Fenced(NodeId, BranchId, Epoch),
@@ -34,6 +35,7 @@ pub(crate) enum Change {
     RetentionList(DriveId, BranchId),
     /// Any change of the branch that the planner may have to act on.
     Branch(BranchId),
+    /// A setting of the cluster has changed.
     Settings,
     /// A policy was attached, detached or run.
     Policies,
@@ -41,8 +43,9 @@ pub(crate) enum Change {
     Limits,
 }
 
+/// The most recent changes, in order.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ChangeLog {
+pub struct ChangeLog {
     ring: VecDeque<(LogIndex, Change)>,
     /// The ring contains every change after this index.
     complete_after: LogIndex,
@@ -69,7 +72,7 @@ impl MetaState {
     }
 
     /// Returns the changes after index `seen`, or `None` if some of them have been evicted.
-    pub(crate) fn changes_after(&self, seen: LogIndex) -> Option<impl Iterator<Item = &Change>> {
+    pub fn changes_after(&self, seen: LogIndex) -> Option<impl Iterator<Item = &Change>> {
         let complete = seen >= self.changelog.complete_after;
         let first = self.changelog.ring.partition_point(|(index, _)| *index <= seen);
         complete.then(|| self.changelog.ring.range(first..).map(|(_, change)| change))

@@ -109,7 +109,7 @@ impl Chunks {
     }
 
     /// Returns the drives that have a replica of any chunk, in order, without decoding the chunks.
-    pub(crate) fn drives(&self) -> Vec<DriveId> {
+    pub fn drives(&self) -> Vec<DriveId> {
         let readers = self.pages.iter().filter_map(|page| PageReader::new(&page.bytes));
         let mut drives: Vec<DriveId> =
             readers.flat_map(|r| r.drives).map(|location| location.drive).collect();

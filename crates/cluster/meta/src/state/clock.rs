@@ -45,13 +45,13 @@ impl ClusterClock {
     }
 
     /// Returns the wall clock of the newest command, in Unix milliseconds.
-    pub(crate) fn wall_ms(&self) -> u64 {
+    pub fn wall_ms(&self) -> u64 {
         self.wall_ms.unwrap_or(0)
     }
 }
 
 /// Returns whether `date_ms` is so far ahead of `wall_ms` that the clock must have been set back since.
-pub(crate) fn is_in_future(date_ms: u64, wall_ms: u64) -> bool {
+pub fn is_in_future(date_ms: u64, wall_ms: u64) -> bool {
     date_ms > wall_ms.saturating_add(JUMP_MIN_MS)
 }
 

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 /// The capacity of the cache.
 pub(crate) const CACHED_RESPONSES_MAX: usize = 10_000;
 
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct CachedResponse {
     /// Sequence number that determines the order of eviction.
     pub(crate) number: u64,
@@ -23,7 +23,7 @@ pub(crate) struct CachedResponse {
 
 /// The stored form of a response. An attach response can be megabytes long, so only the parts that cannot be
 /// recomputed are stored.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) enum StoredResponse {
     Plain(Response),
     Attached { branch: BranchId, epoch: Epoch, clean: bool },
@@ -32,7 +32,7 @@ pub(crate) enum StoredResponse {
 impl MetaState {
     /// Returns the response to a request that was already applied. A duplicate attach is refused if its
     /// session has ended since.
-    pub(crate) fn cached_response(&self, request: RequestId) -> Option<Response> {
+    pub fn cached_response(&self, request: RequestId) -> Option<Response> {
         Some(match &self.responses.get(&request)?.response {
             StoredResponse::Plain(response) => response.clone(),
             StoredResponse::Attached { branch, epoch, clean } => {

@@ -13,6 +13,7 @@ use proto::compat::FeatureLevel;
 use proto::control::{ChangeCause, SessionKind};
 use proto::text::{format_date, format_size};
 use proto::{BranchId, DriveId, Epoch};
+use schema::v1::Severity;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -28,17 +29,6 @@ pub struct EventRecord {
     pub kind: EventKind,
     /// Who requested the change, or `None` if the cluster acted by itself.
     pub caller: Option<String>,
-}
-
-/// How much attention an event needs.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub enum Severity {
-    /// Normal operation.
-    Info,
-    /// Redundancy is reduced, or an administrator overrode a safeguard.
-    Warning,
-    /// Data is lost or at risk, or a drive is critically full.
-    Error,
 }
 
 /// An event. The `Display` implementation gives the message and shows the meaning of each field.
@@ -221,13 +211,13 @@ impl EventKind {
             | EventKind::Discarded { .. }
             | EventKind::DriveLost { .. }
             | EventKind::LossAccepted { .. }
-            | EventKind::PlacementRetried { .. } => Severity::Warning,
-            EventKind::Stale { cause, .. } if *cause != ChangeCause::Withdrawn => Severity::Warning,
+            | EventKind::PlacementRetried { .. } => Severity::Warn,
+            EventKind::Stale { cause, .. } if *cause != ChangeCause::Withdrawn => Severity::Warn,
             EventKind::VolumeDeleted { forced: Some(_), .. } | EventKind::Attached { forced: true, .. } => {
-                Severity::Warning
+                Severity::Warn
             }
-            EventKind::Detached { clean: false, .. } => Severity::Warning,
-            EventKind::Record(event) if event.is_warning => Severity::Warning,
+            EventKind::Detached { clean: false, .. } => Severity::Warn,
+            EventKind::Record(event) if event.is_warning => Severity::Warn,
             _ => Severity::Info,
         }
     }

@@ -7,41 +7,43 @@ use crate::state::layouts::Layouts;
 use proto::{BranchId, Configuration, DriveId, Generation, JobId, Map, NodeId, RequestId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The lookup tables of a [`MetaState`](crate::MetaState).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Index {
-    pub(crate) volume_names: BTreeMap<String, VolumeId>,
+pub struct Index {
+    /// The volumes that are not in the trash, by name.
+    pub volume_names: BTreeMap<String, VolumeId>,
     pub(crate) node_names: BTreeMap<String, NodeId>,
     /// The request IDs of cached responses, in order of arrival.
     pub(crate) responses: BTreeMap<u64, RequestId>,
     /// Replica counts by drive and branch, including replicas whose records do not exist yet.
-    pub(crate) uses: BTreeMap<DriveId, BTreeMap<BranchId, u32>>,
+    pub uses: BTreeMap<DriveId, BTreeMap<BranchId, u32>>,
     /// Replica counts by drive.
-    pub(crate) replicas: BTreeMap<DriveId, u64>,
+    pub replicas: BTreeMap<DriveId, u64>,
     /// Chunk counts by layout and branch.
-    pub(crate) layouts: Layouts,
+    pub layouts: Layouts,
     /// Branches with an unhealthy chunk. Chunks whose records do not exist yet count as unhealthy.
-    pub(crate) unhealthy: BTreeSet<BranchId>,
+    pub unhealthy: BTreeSet<BranchId>,
     /// The branches for which each node is assigned to run a maintenance session.
-    pub(crate) assigned: BTreeMap<NodeId, BTreeSet<BranchId>>,
+    pub assigned: BTreeMap<NodeId, BTreeSet<BranchId>>,
     /// The branches that have a session on each node.
-    pub(crate) sessions: BTreeMap<NodeId, BTreeSet<BranchId>>,
+    pub sessions: BTreeMap<NodeId, BTreeSet<BranchId>>,
     /// Snapshots by volume and name.
-    pub(crate) snapshots: BTreeMap<(VolumeId, String), (BranchId, Generation)>,
+    pub snapshots: BTreeMap<(VolumeId, String), (BranchId, Generation)>,
     /// For each generation of a branch, the branches that have it as their parent.
-    pub(crate) forks: BTreeMap<(BranchId, Generation), BTreeSet<BranchId>>,
+    pub forks: BTreeMap<(BranchId, Generation), BTreeSet<BranchId>>,
     /// Branches with a seal in progress.
-    pub(crate) sealing: BTreeSet<BranchId>,
+    pub sealing: BTreeSet<BranchId>,
     /// All branches of each volume: the current one, and those that rollbacks replaced.
-    pub(crate) branches: BTreeSet<(VolumeId, BranchId)>,
+    pub branches: BTreeSet<(VolumeId, BranchId)>,
     /// Hidden snapshots, which wait to become fork points.
-    pub(crate) hidden: BTreeSet<(BranchId, Generation)>,
+    pub hidden: BTreeSet<(BranchId, Generation)>,
     /// Branches that a rollback replaced and that have not been closed cleanly since. The space of their last
     /// head is not freed until they are.
-    pub(crate) unclosed: BTreeSet<BranchId>,
+    pub unclosed: BTreeSet<BranchId>,
     /// The running flatten or shrink job of each branch.
-    pub(crate) jobs: BTreeMap<BranchId, JobId>,
+    pub jobs: BTreeMap<BranchId, JobId>,
     /// Running drain and balance jobs.
-    pub(crate) moves: BTreeSet<JobId>,
+    pub moves: BTreeSet<JobId>,
 }
 
 impl Index {
@@ -96,7 +98,7 @@ pub(crate) fn put(map: &mut BTreeMap<NodeId, BTreeSet<BranchId>>, node: NodeId, 
     map.entry(node).or_default().insert(branch);
 }
 /// Removes a branch from a node's set, and removes the set if it becomes empty.
-pub(crate) fn remove(map: &mut BTreeMap<NodeId, BTreeSet<BranchId>>, node: NodeId, branch: BranchId) {
+pub fn remove(map: &mut BTreeMap<NodeId, BTreeSet<BranchId>>, node: NodeId, branch: BranchId) {
     if let Some(set) = map.get_mut(&node) {
         set.remove(&branch);
         if set.is_empty() {

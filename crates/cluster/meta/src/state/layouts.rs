@@ -13,12 +13,12 @@ use std::collections::BTreeMap;
 
 /// A chunk's configuration without the numbers that differ from chunk to chunk.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Layout {
+pub struct Layout {
     members: ArrayVec<(DriveId, NodeId, MemberState), MEMBERS_MAX>,
     /// Whether the replica records exist.
     created: bool,
     /// The desired number of copies.
-    pub(crate) copies: u8,
+    pub copies: u8,
 }
 
 impl Layout {
@@ -27,12 +27,13 @@ impl Layout {
         Layout { members, created: config.number > ConfigNumber(0), copies }
     }
 
-    pub(crate) fn drives(&self) -> impl Iterator<Item = DriveId> {
+    /// Returns the drives of its members.
+    pub fn drives(&self) -> impl Iterator<Item = DriveId> {
         self.members.iter().map(|(drive, ..)| *drive)
     }
 
     /// Returns a configuration with this layout. Its number and incarnations are made up.
-    pub(crate) fn example(&self) -> Configuration {
+    pub fn example(&self) -> Configuration {
         let member = |(&(drive, node, state), incarnation)| Member {
             location: ReplicaLocation { node, drive, incarnation: Incarnation(incarnation) },
             state,
@@ -47,7 +48,7 @@ impl Layout {
 pub(crate) struct LayoutRuns(Vec<(Layout, u32)>);
 
 impl LayoutRuns {
-    pub(crate) fn of<'a>(configs: impl IntoIterator<Item = &'a Configuration>, copies: u8) -> LayoutRuns {
+    pub fn of<'a>(configs: impl IntoIterator<Item = &'a Configuration>, copies: u8) -> LayoutRuns {
         let mut runs = LayoutRuns::default();
         configs.into_iter().for_each(|config| runs.push(config, copies));
         runs
@@ -65,10 +66,11 @@ impl LayoutRuns {
 /// For each layout, the branches that have such chunks, in order, and how many each has. No count is zero. The branches
 /// are in a vector because a status reads up to a million of them, and a tree is several times slower to read.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Layouts(BTreeMap<Layout, Vec<(BranchId, u32)>>);
+pub struct Layouts(BTreeMap<Layout, Vec<(BranchId, u32)>>);
 
 impl Layouts {
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Layout, &[(BranchId, u32)])> {
+    /// Returns each layout with the branches that use it, and their numbers of such chunks.
+    pub fn iter(&self) -> impl Iterator<Item = (&Layout, &[(BranchId, u32)])> {
         self.0.iter().map(|(layout, branches)| (layout, branches.as_slice()))
     }
 

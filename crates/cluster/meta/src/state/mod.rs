@@ -14,17 +14,17 @@
 //! - A refused command changes nothing except the applied index, the clock, the response cache and the audit log.
 
 pub mod access;
-pub(crate) mod apply;
+pub mod apply;
 pub mod audit;
 pub mod catalog;
-pub(crate) mod changelog;
+pub mod changelog;
 pub mod chunks;
-pub(crate) mod clock;
+pub mod clock;
 mod dedup;
 pub mod event;
-mod index;
+pub mod index;
 pub mod keys;
-pub(crate) mod layouts;
+pub mod layouts;
 pub mod model;
 mod persist;
 pub mod pools;
@@ -35,7 +35,7 @@ pub mod rows;
 pub mod settings;
 mod slices;
 mod stale;
-pub(crate) mod survey;
+pub mod survey;
 mod versions;
 
 use crate::api::answer::Outcome;
@@ -206,7 +206,38 @@ impl MetaState {
             .collect()
     }
 
+    /// Completes the seals that are in progress on these branches. A dry run calls this on its copy of the state.
+    pub fn assume_sealed(&mut self, at_ms: u64, branches: impl Iterator<Item = BranchId>) {
+        let sealing = branches.filter(|branch| self.index.sealing.contains(branch)).collect();
+        self.finish_seal(at_ms, &sealing);
+    }
+
     // Read-only accessors.
+
+    /// Returns the lookup tables that are derived from the rows.
+    pub fn index(&self) -> &Index {
+        &self.index
+    }
+
+    /// Returns the replicas that drives reported after a restore and that no configuration contains yet.
+    pub fn found_replicas(&self) -> &BTreeMap<(BranchId, DriveId), BranchInventory> {
+        &self.found
+    }
+
+    /// Returns the retention lists that drives have not acknowledged, with the index at which each last changed.
+    pub fn pending_lists(&self) -> &BTreeMap<(DriveId, BranchId), CommitIndex> {
+        &self.pending_lists
+    }
+
+    /// Returns the recent changes of which nodes must be notified.
+    pub fn changelog(&self) -> &ChangeLog {
+        &self.changelog
+    }
+
+    /// Returns the branches that wait for drive inventories after a restore, and since when (Unix ms).
+    pub fn frozen(&self) -> &BTreeMap<BranchId, u64> {
+        &self.frozen
+    }
 
     /// Returns the cluster settings.
     pub fn settings(&self) -> &Settings {

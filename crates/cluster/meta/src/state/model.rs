@@ -13,6 +13,7 @@ use proto::{
     ProcessNumber, VolumeId,
 };
 use schedule::{Retention, Schedule};
+use schema::v1;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -423,7 +424,7 @@ pub struct MigrationPermit {
 
 impl Branch {
     /// Returns a branch without a parent or session, whose replicas have yet to be created.
-    pub(crate) fn new(volume: VolumeId, geometry: Geometry, class: Class, epoch: Epoch) -> Branch {
+    pub fn new(volume: VolumeId, geometry: Geometry, class: Class, epoch: Epoch) -> Branch {
         Branch {
             volume,
             geometry,
@@ -555,7 +556,7 @@ pub struct Snapshot {
 impl Snapshot {
     /// Returns the date until which the snapshot is protected, or `None` if both clocks have passed the end of
     /// its protection.
-    pub(crate) fn protected_until(&self, wall_ms: u64, uptime_ms: u64) -> Option<u64> {
+    pub fn protected_until(&self, wall_ms: u64, uptime_ms: u64) -> Option<u64> {
         if self.protect_until_ms > wall_ms {
             return Some(self.protect_until_ms);
         }
@@ -604,16 +605,16 @@ pub enum JobKind {
     PoolChange,
 }
 impl JobKind {
-    /// Returns the name shown to administrators.
-    pub fn as_str(self) -> &'static str {
+    /// Returns the value for the API, which also has the word for messages.
+    pub fn to_api(self) -> v1::JobKind {
         match self {
-            JobKind::Flatten => "flatten",
-            JobKind::Consolidate { .. } => "consolidate",
-            JobKind::Shrink { .. } => "shrink",
-            JobKind::DrainNode { .. } | JobKind::DrainDrive { .. } => "drain",
-            JobKind::Balance => "balance",
-            JobKind::MoveVolume { .. } => "move",
-            JobKind::PoolChange => "pool-change",
+            JobKind::Flatten => v1::JobKind::Flatten,
+            JobKind::Consolidate { .. } => v1::JobKind::Consolidate,
+            JobKind::Shrink { .. } => v1::JobKind::Shrink,
+            JobKind::DrainNode { .. } | JobKind::DrainDrive { .. } => v1::JobKind::Drain,
+            JobKind::Balance => v1::JobKind::Balance,
+            JobKind::MoveVolume { .. } => v1::JobKind::Move,
+            JobKind::PoolChange => v1::JobKind::PoolChange,
         }
     }
 }
@@ -636,14 +637,14 @@ pub enum JobState {
     },
 }
 impl JobState {
-    /// Returns the name shown to administrators.
-    pub fn as_str(self) -> &'static str {
+    /// Returns the value for the API, which also has the word for messages.
+    pub fn to_api(self) -> v1::JobState {
         match self {
-            JobState::Running => "running",
-            JobState::Done => "done",
-            JobState::Cancelled => "cancelled",
-            JobState::Aborted => "aborted",
-            JobState::Failed { .. } => "failed",
+            JobState::Running => v1::JobState::Running,
+            JobState::Done => v1::JobState::Done,
+            JobState::Cancelled => v1::JobState::Cancelled,
+            JobState::Aborted => v1::JobState::Aborted,
+            JobState::Failed { .. } => v1::JobState::Failed,
         }
     }
 }

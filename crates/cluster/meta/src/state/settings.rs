@@ -280,7 +280,8 @@ impl Settings {
             .find(|(f, from)| percent + u64::from(previous >= Some(*f)) >= *from)
             .map(|(f, _)| f)
     }
-    pub(crate) fn full(&self) -> u8 {
+    /// Returns `full_percent` as a byte.
+    pub fn full(&self) -> u8 {
         u8::try_from(self.full_percent).unwrap_or(FULL_PERCENT_DEFAULT)
     }
     /// Returns the heartbeat timeout.

@@ -20,25 +20,25 @@ impl MetaState {
     }
 
     /// Returns whether `id` names a whole drive, and not one of its further slices.
-    pub(crate) fn is_whole_drive(&self, id: DriveId) -> bool {
+    pub fn is_whole_drive(&self, id: DriveId) -> bool {
         self.whole_drive(id) == id
     }
 
     /// Returns the drives as administrators see them.
-    pub(crate) fn whole_drives(&self) -> impl Iterator<Item = DriveId> {
+    pub fn whole_drives(&self) -> impl Iterator<Item = DriveId> {
         self.drives.keys().copied().filter(|id| self.is_whole_drive(*id))
     }
 
     /// Returns all slices of the drive to which `id` belongs, in order. An ordinary drive is its own only slice, and an
     /// unknown drive has none.
-    pub(crate) fn slices_of(&self, id: DriveId) -> impl Iterator<Item = DriveId> {
+    pub fn slices_of(&self, id: DriveId) -> impl Iterator<Item = DriveId> {
         let whole = self.whole_drive(id);
         let near = self.drives.range(whole..=whole.slice(SLICES_MAX - 1));
         near.map(|(slice, _)| *slice).filter(move |slice| self.whole_drive(*slice) == whole)
     }
 
     /// Returns whether another slice of the same drive has failed or was rolled back.
-    pub(crate) fn has_faulty_sibling(&self, id: DriveId) -> bool {
+    pub fn has_faulty_sibling(&self, id: DriveId) -> bool {
         let is_faulty = |slice| self.drives[&slice].down.is_some() || self.drives[&slice].rolled_back;
         self.slices_of(id).any(|slice| slice != id && is_faulty(slice))
     }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 /// The reason why a replica is not a healthy copy.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Fault {
+pub enum Fault {
     /// The replica is in-sync but its drive is down. Nothing has been written since the drive went down.
     Down,
     /// The replica has missed writes.
@@ -23,21 +23,21 @@ pub(crate) enum Fault {
 
 /// Chunk counts of one branch. A *usable* replica is in-sync and on a drive that is up.
 #[derive(Debug, Default)]
-pub(crate) struct Survey {
+pub struct Survey {
     /// Chunks with fewer usable replicas than the desired number of copies.
-    pub(crate) degraded: u32,
+    pub degraded: u32,
     /// Chunks with fewer than `min_in_sync` usable replicas, which cannot be written.
-    pub(crate) below_min: u32,
+    pub below_min: u32,
     /// Chunks that should have several copies, but are written on the only usable one.
-    pub(crate) single: u32,
+    pub single: u32,
     /// Chunks with no usable replica, which cannot be read.
-    pub(crate) unavailable: u32,
+    pub unavailable: u32,
     /// Chunks that would become unreadable or unwritable if one more node failed.
-    pub(crate) fragile: u32,
+    pub fragile: u32,
     /// The lowest number of usable replicas of any chunk.
-    pub(crate) min_usable: u8,
+    pub min_usable: u8,
     /// The number of affected chunks by drive and fault.
-    pub(crate) faults: BTreeMap<(DriveId, Fault), u32>,
+    pub faults: BTreeMap<(DriveId, Fault), u32>,
 }
 
 impl Survey {
@@ -62,7 +62,8 @@ impl Survey {
 }
 
 impl MetaState {
-    pub(crate) fn survey(&self, branch: BranchId) -> Survey {
+    /// Summarizes the health of the branch's chunks.
+    pub fn survey(&self, branch: BranchId) -> Survey {
         let (Some(row), Some(chunks)) = (self.branches.get(&branch), self.chunks.get(&branch)) else {
             return Survey::default();
         };
@@ -86,7 +87,7 @@ impl MetaState {
 
     /// Surveys every branch that has an unhealthy or a degraded chunk. The results lack the `faults`, and do not count
     /// the chunks of a branch with one copy as fragile.
-    pub(crate) fn survey_all(&self) -> Vec<(BranchId, &Branch, Survey)> {
+    pub fn survey_all(&self) -> Vec<(BranchId, &Branch, Survey)> {
         let mut counts = Vec::from_iter(self.index.unhealthy.iter().map(|branch| (*branch, u8::MAX, 0)));
         for (layout, branches) in self.index.layouts.iter() {
             let config = layout.example();

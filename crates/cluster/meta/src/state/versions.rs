@@ -3,7 +3,7 @@
 //! Invariant: the level never falls, and every node's recorded program supports it. A registration and a raise are
 //! both commands, so a node that is downgraded during a raise either prevents the raise or is refused.
 
-use crate::api::admin::AdminResponse;
+use crate::api::answer::AdminResponse;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::state::MetaState;
 use crate::state::apply::Decision;

@@ -7,7 +7,6 @@ use crate::common::fleet::Fleet;
 use crate::common::{World, drive_of};
 use meta::command::{PlaceItem, Plan, PruneItem, Replacement, SnapshotItem};
 use meta::model::DownCause;
-use meta::view::WaitFor;
 use meta::{Branch, Class, JobKind, JobState, MetaState, Op, Phase, Response, SnapshotState};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
@@ -16,6 +15,7 @@ use proto::{
     BranchId, ChunkIndex, CommitIndex, ConfigNumber, DriveId, Epoch, Generation, Geometry, Incarnation,
     JobId, Member, MemberState, MountId, NodeId, ProcessNumber, Span, VolumeId,
 };
+use schema::v1::WaitFor;
 use std::collections::{BTreeMap, BTreeSet};
 
 const NODES: u32 = 5;

@@ -4,8 +4,9 @@
 
 use crate::common::fleet::Fleet;
 use crate::common::{World, created_op, drive_of};
-use meta::placement::{Candidate, Placer};
-use meta::{AdminRequest, Class, Command, MetaState, Op};
+use leader::AdminRequest;
+use leader::placement::{Candidate, Placer};
+use meta::{Class, Command, MetaState, Op};
 use proto::control::{MetaResponse, SessionKind};
 use proto::{BranchId, Geometry, LogIndex, NodeId, Span};
 use schedule::Retention;

@@ -1,10 +1,11 @@
 //! Decides who may do what, for gRPC, HTTP and NBD. `docs/guides/roles.md` describes the result.
 //!
-//! [`table`] lists every *action* with the callers that may perform it, and [`Principal::may`] consults it. The table
-//! knows nothing about objects: metad's leader confines a caller to the volumes of its project.
+//! The schema gives the [`Callers`] of each call, and [`privileges`] those of the options that need more. Neither
+//! depends on objects: metad's leader confines a caller to the volumes of its project.
 
-pub mod table;
+pub mod privileges;
 
+use privileges::Privilege;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -59,10 +60,10 @@ impl Rights {
         Rights { role, project: None }
     }
 
-    /// Returns whether the table allows `action` to the holder.
+    /// Returns whether the holder has the privilege.
     #[must_use]
-    pub fn allow(&self, action: &str) -> bool {
-        table::admits(action, table::holder(self))
+    pub fn allow(&self, privilege: Privilege) -> bool {
+        Principal::Holder(self.clone()).may(privilege)
     }
 
     /// Describes the rights for a message, as `viewer` or `viewer in project lab`.
@@ -115,10 +116,10 @@ pub enum Principal {
 }
 
 impl Principal {
-    /// Returns whether the table allows `action`. An action that it does not list is denied.
+    /// Returns whether the caller has the privilege.
     #[must_use]
-    pub fn may(&self, action: &str) -> bool {
-        table::admits(action, table::principal(self))
+    pub fn may(&self, privilege: Privilege) -> bool {
+        privilege.callers.include(self)
     }
 
     /// Returns the project to which the caller is confined.
@@ -128,12 +129,76 @@ impl Principal {
     }
 }
 
-/// Returns the action for the path of a gRPC request: `CreateVolume` for `ClusterService`, and `NodeService/Call` for
-/// any other service.
-#[must_use]
-pub fn grpc_action(path: &str) -> &str {
-    let call = path.strip_prefix("/blockd.v1.").unwrap_or(path);
-    call.strip_prefix("ClusterService/").unwrap_or(call)
+/// A set of kinds of callers. The default is empty. Each set of users includes the higher roles.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Callers(u16);
+
+/// Anonymous clients and users with the role `nbd`.
+const OTHER: u16 = 1;
+const NODE: u16 = 1 << 1;
+const METAD: u16 = 1 << 2;
+const ROOT: u16 = 1 << 3;
+const ADMIN: u16 = 1 << 4;
+const OPERATOR: u16 = 1 << 5;
+const VIEWER: u16 = 1 << 6;
+const PROJECT_ADMIN: u16 = 1 << 7;
+const PROJECT_OPERATOR: u16 = 1 << 8;
+const PROJECT_VIEWER: u16 = 1 << 9;
+const PROVISIONER: u16 = 1 << 10;
+
+impl Callers {
+    /// Every client, even without a certificate or a token.
+    pub const ANYONE: Callers = Callers(u16::MAX);
+    /// The blockd daemons.
+    pub const NODES: Callers = Callers(NODE);
+    /// The metad daemons.
+    pub const METADS: Callers = Callers(METAD);
+    /// The clients of a daemon's local socket.
+    pub const ROOT: Callers = Callers(ROOT);
+    /// The administrators of the whole cluster, including root on a host with a metad.
+    pub const CLUSTER_ADMINS: Callers = Callers(ADMIN);
+    /// The operators of the whole cluster.
+    pub const CLUSTER_OPERATORS: Callers = Callers(ADMIN | OPERATOR);
+    /// The viewers of the whole cluster.
+    pub const CLUSTER_VIEWERS: Callers = Callers(ADMIN | OPERATOR | VIEWER);
+    /// The operators of a project, but not those of the whole cluster.
+    pub const PROJECT_OPERATORS: Callers = Callers(PROJECT_ADMIN | PROJECT_OPERATOR);
+    /// The administrators of the cluster or of a project.
+    pub const ADMINS: Callers = Callers(ADMIN | PROJECT_ADMIN);
+    /// The operators of the cluster or of a project.
+    pub const OPERATORS: Callers = Callers::CLUSTER_OPERATORS.and(Callers::PROJECT_OPERATORS);
+    /// The viewers of the cluster or of a project.
+    pub const VIEWERS: Callers = Callers::OPERATORS.and(Callers(VIEWER | PROJECT_VIEWER));
+    /// The users with the role `provisioner`, with or without a project.
+    pub const PROVISIONERS: Callers = Callers(PROVISIONER);
+
+    /// Returns the union of two sets.
+    #[must_use]
+    pub const fn and(self, others: Callers) -> Callers {
+        Callers(self.0 | others.0)
+    }
+
+    /// Returns whether `principal` is in the set.
+    #[must_use]
+    pub fn include(self, principal: &Principal) -> bool {
+        let kinds = match principal {
+            Principal::Anonymous => OTHER,
+            Principal::Node => NODE,
+            Principal::Metad => METAD | ADMIN,
+            Principal::Root => ROOT | ADMIN,
+            Principal::Holder(Rights { role, project }) => match (role, project) {
+                (Role::Admin, None) => ADMIN,
+                (Role::Operator, None) => OPERATOR,
+                (Role::Viewer, None) => VIEWER,
+                (Role::Admin, Some(_)) => PROJECT_ADMIN,
+                (Role::Operator, Some(_)) => PROJECT_OPERATOR,
+                (Role::Viewer, Some(_)) => PROJECT_VIEWER,
+                (Role::Provisioner, _) => PROVISIONER,
+                (Role::Nbd, _) => OTHER,
+            },
+        };
+        self.0 & kinds != 0
+    }
 }
 
 #[cfg(test)]
@@ -149,20 +214,5 @@ mod tests {
         for text in ["", "root", "admin:", "nbd:lab", ":lab"] {
             assert!(text.parse::<Rights>().is_err(), "{text}");
         }
-    }
-
-    #[test]
-    fn an_unlisted_action_is_denied_to_everyone() {
-        let admin = Principal::Holder(Rights::cluster(Role::Admin));
-        for caller in [Principal::Root, Principal::Metad, admin] {
-            assert!(caller.may("DeleteVolume") && !caller.may("DeleteEverything") && !caller.may(""));
-        }
-    }
-
-    #[test]
-    fn no_action_is_listed_twice() {
-        let mut actions = Vec::from_iter(table::actions());
-        actions.sort_unstable();
-        assert_eq!(actions.windows(2).find(|pair| pair[0] == pair[1]), None);
     }
 }

@@ -1,10 +1,10 @@
 //! Drives that lose flushed writes: the comparison after an unclean mount, and `volume verify`.
 
 use super::*;
-use meta::view::Health;
-use meta::{AdminRequest, AdminResponse};
+use leader::AdminRequest;
+use meta::AdminResponse;
 use proto::RequestId;
-use proto::verify::VerifyStatus;
+use schema::v1::Health;
 use store::medium::Medium;
 
 const EXTENT: u64 = 65_536;
@@ -110,7 +110,7 @@ fn checks(cluster: &mut Cluster, code: &str) -> Vec<(Health, String)> {
     view.checks
         .into_iter()
         .filter(|check| check.code == code)
-        .map(|check| (check.health, check.message))
+        .map(|check| (check.health(), check.text))
         .collect()
 }
 
@@ -395,11 +395,11 @@ fn a_guest_does_not_wait_for_other_chunks_and_nothing_is_copied() {
 }
 
 /// Polls a verification as blockctl does.
-fn verify(cluster: &mut Cluster, request: u128, repair: bool) -> VerifyStatus {
+fn verify(cluster: &mut Cluster, request: u128, repair: bool) -> schema::v1::Verification {
     for _ in 0..200 {
         let request = AdminRequest::VolumeVerify { name: "v".into(), request: RequestId(request), repair };
         match cluster.metad.admin(request) {
-            AdminResponse::Verification { status: Some(status), .. } if status.finished => return status,
+            AdminResponse::Verification(status) if status.finished => return status,
             _ => cluster.run(Span::millis(50)),
         }
     }
@@ -425,12 +425,17 @@ fn verify_names_the_outdated_replicas_and_repairs_them() {
         cluster.metad.set_leader(true);
         detach(&mut cluster, branch);
 
-        let drives: Vec<_> = outdated.iter().copied().map(drive_of).collect();
-        assert_eq!(verify(&mut cluster, 1, false).differing_drives(), drives);
+        let drives: Vec<_> = outdated.iter().copied().map(|node| drive_of(node).0).collect();
+        let differing = |result: schema::v1::Verification| {
+            Vec::from_iter(
+                result.faulty.iter().filter(|faulty| faulty.differing_extents > 0).map(|faulty| faulty.drive),
+            )
+        };
+        assert_eq!(differing(verify(&mut cluster, 1, false)), drives);
         let errors = checks(&mut cluster, "REPLICA_DIFFERS");
         assert_eq!(errors.len(), outdated.len());
         assert!(matches!(&errors[0], (Health::Err, message) if message.contains("n1")), "{errors:?}");
-        assert_eq!(verify(&mut cluster, 2, true).differing_drives(), drives);
+        assert_eq!(differing(verify(&mut cluster, 2, true)), drives);
         wait_healthy(&mut cluster, branch);
         assert_eq!(verify(&mut cluster, 3, false).faulty, []);
         assert_eq!(checks(&mut cluster, "REPLICA_DIFFERS"), []);

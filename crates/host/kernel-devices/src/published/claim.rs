@@ -117,9 +117,11 @@ impl Claimant {
         }
         let v1::Volume { publication, size, state, .. } = self.show(metad).await?;
         match publication.filter(|publication| publication.mapping == self.mapping) {
-            Some(own) => {
-                Ok(Standing { has_ticket: own.ticket == ticket, size, is_growing: state == "growing" })
-            }
+            Some(own) => Ok(Standing {
+                has_ticket: own.ticket == ticket,
+                size,
+                is_growing: state == i32::from(v1::VolumeState::Growing),
+            }),
             None => {
                 fenced(format!("volume {} was taken from this device, or has changed behind it", self.volume))
             }

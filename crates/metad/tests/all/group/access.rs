@@ -18,7 +18,7 @@ pub async fn create_user(metad: &TestMetad, name: &str, role: &str) -> Tls {
         request_id: Vec::new(),
     };
     let certificates = metad.local().create_user(request).await.unwrap().into_inner();
-    Tls::new(certificates.with_key(key).unwrap()).unwrap()
+    Tls::new(api::enroll::credential(&certificates, key).unwrap()).unwrap()
 }
 
 fn node_request(request: &MetaRequest) -> v1::NodeRequest {

@@ -1,6 +1,7 @@
 //! Members that the others cannot reach, and changes of their addresses.
 
 use super::*;
+use api::v1;
 
 /// An IP address that differs from the one on which the metads start.
 const NEW_IP: &str = "127.0.1.1";
@@ -56,12 +57,12 @@ async fn a_follower_at_a_new_address_starts_no_election_until_its_address_is_set
     let mut all = group(dir.path()).await;
     let moved = restart_at_new_ip(dir.path(), all.remove(2)).await;
     let term = info(&moved).await.term;
-    wait_until("the election timeout", async || info(&moved).await.role == "candidate").await;
+    wait_until("the election timeout", async || info(&moved).await.role() == v1::MetadRole::Candidate).await;
     add_node(&[&all[0], &all[1]], "b").await;
     // Even without a leader, the remaining member does not support a candidate that it cannot reach.
     let leader_id = all[0].id;
     all.remove(0).stop().await;
-    wait_until("the election timeout", async || info(&all[0]).await.role == "candidate").await;
+    wait_until("the election timeout", async || info(&all[0]).await.role() == v1::MetadRole::Candidate).await;
     assert_eq!((info(&moved).await.term, info(&moved).await.leader), (term, 0));
 
     all.extend([start(dir.path(), leader_id).await, moved]);

@@ -27,10 +27,11 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
         "Status GetConfig ListNodes ShowNode ListTrash ListPolicies ListJobs ListProjects ListClasses ListPools",
     ),
     (CLUSTER_VIEWERS, "ListEvents Sample ListMetads ListVersions CheckStop ListDrives ShowDrive ListOrphans"),
-    (CLUSTER_VIEWERS, "ListKeys ListRecords"),
+    (CLUSTER_VIEWERS, "ListKeys ListRecords WatchEvents WatchSamples"),
+    (VIEWERS, "WatchStatus WatchJobs"),
     (ADMINS, "RotateKeys ExportKeys ImportKeys EraseKey CommitRecords"),
     // A job that does not exist is in no project. The end-to-end test has one that does.
-    (CLUSTER_VIEWERS, "ShowJob"),
+    (CLUSTER_VIEWERS, "ShowJob WatchJob"),
     (CLUSTER_OPERATORS, "CancelJob CreatePolicy DeletePolicy"),
     (ADMINS, "SetConfig Examine SetWebhook ShowWebhook ListAudit DeleteProject SetClass DeleteClass"),
     (
@@ -71,7 +72,7 @@ macro_rules! cases {
     };
 }
 
-fn pairs(pair: &str) -> std::collections::HashMap<String, String> {
+fn pairs(pair: &str) -> std::collections::BTreeMap<String, String> {
     pair.split_once('=').map(|(key, value)| (key.into(), value.into())).into_iter().collect()
 }
 
@@ -86,7 +87,7 @@ fn volume_calls(volume: &str) -> Vec<Case> {
     let id = [1; 16];
     cases! {
         ShowVolume READERS ShowVolumeRequest { name: volume }
-        WaitVolume READERS WaitVolumeRequest { name: volume, state: "ready" }
+        WaitVolume READERS WaitVolumeRequest { name: volume, state: v1::WaitFor::Ready }
         ListSnapshots READERS ListSnapshotsRequest { volume: volume }
         ShowSnapshot READERS ShowSnapshotRequest { name: of(volume) }
         MeasureVolume VIEWERS MeasureVolumeRequest { name: volume, request_id: id }
@@ -175,32 +176,17 @@ fn all_cases() -> Vec<(&'static str, String, Vec<u8>)> {
         cases.push((call, Vec::from_iter(unconfined).join(" "), request));
     }
 
-    let (mut defined, mut service) = (BTreeSet::new(), String::new());
-    for file in std::fs::read_dir("../api/proto/blockd").unwrap() {
-        for line in std::fs::read_to_string(file.unwrap().path()).unwrap().lines() {
-            match Vec::from_iter(line.trim().split([' ', '(']))[..] {
-                ["service", name, ..] => service = name.into(),
-                ["rpc", name, ..] => {
-                    defined.insert(format!("{service}/{name}").replace("ClusterService/", ""));
-                }
-                _ => {}
-            }
-        }
-    }
+    // The tests of the web server cover the calls that it answers by itself.
+    let defined = BTreeSet::from_iter(
+        schema::calls::all().keys().filter(|call| !call.starts_with("MonitorService/")).cloned(),
+    );
     let known = BTreeSet::from_iter(cases.iter().map(|(call, ..)| (*call).to_owned()));
     assert_eq!(
         Vec::from_iter(defined.symmetric_difference(&known)),
         [""; 0],
         "this test must know every call"
     );
-    let listed = BTreeSet::from_iter(
-        tenancy::roles::table::actions().filter(|action| !action.contains(' ')).map(String::from),
-    );
-    assert_eq!(
-        Vec::from_iter(defined.symmetric_difference(&listed)),
-        [""; 0],
-        "the table must list every call"
-    );
+
     cases
 }
 
@@ -384,6 +370,49 @@ async fn changes_and_denials_are_recorded_through_any_metad_and_copied_to_a_file
         .unwrap();
     verifier.finish(&list(&m1).await.head.parse().unwrap()).unwrap();
     assert!(!file().contains("secret"));
+    m1.stop().await;
+    standby.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_delivers_changes_until_its_caller_loses_access() {
+    let dir = tempfile::tempdir().unwrap();
+    let (m1, standby) = (start_with_projects(dir.path(), "").await, start(dir.path(), 2).await);
+    standby.join(&m1).await;
+    let only_new = v1::ListEventsRequest { after: 0, limit: 0 };
+    let mut ann = ClusterServiceClient::new(m1.channel(&create_user(&m1, "ann", "viewer").await));
+    let mut with_token = tonic::Request::new(only_new);
+    with_token.metadata_mut().insert(CALLER_HEADER, create_token(&m1, "viewer").await.parse().unwrap());
+    let streams = [ann.watch_events(only_new).await, standby.local().watch_events(with_token).await];
+    let mut streams = streams.map(|response| response.unwrap().into_inner());
+
+    create_project(&m1, "before").await;
+    let mentions = |log: &v1::Events, word| log.events.iter().any(|event| event.text.contains(word));
+    for stream in &mut streams {
+        while !mentions(&stream.message().await.unwrap().unwrap(), "before") {}
+    }
+
+    m1.local().delete_user(v1::DeleteUserRequest { name: "ann".into(), request_id: vec![] }).await.unwrap();
+    let same_name = v1::CreateApiTokenRequest {
+        name: "viewer".into(),
+        role: "viewer".into(),
+        hash: vec![7; 32],
+        replace: true,
+        ..Default::default()
+    };
+    m1.local().create_api_token(same_name).await.unwrap();
+    create_project(&m1, "afterwards").await;
+    for stream in &mut streams {
+        let end = loop {
+            match stream.message().await {
+                Ok(Some(log)) => {
+                    assert!(!mentions(&log, "afterwards") && !mentions(&log, "before"), "{log:?}")
+                }
+                end => break end,
+            }
+        };
+        assert_eq!(code(end), 2102);
+    }
     m1.stop().await;
     standby.stop().await;
 }

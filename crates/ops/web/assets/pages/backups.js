@@ -128,6 +128,8 @@ function nextRun({ next_run_ms: next, overdue, drill_overdue: drillOverdue }) {
   return h('time', { title: format.timestamp(next) }, text);
 }
 
+const retention = (keep) => format.pairs(Object.fromEntries(Object.entries(keep).filter(([, count]) => count > 0)));
+
 const POLICIES = [
   { title: 'Name', cell: ({ name, repository }) => [h('strong.name', name), h('small', repository)] },
   {
@@ -139,7 +141,7 @@ const POLICIES = [
     ],
   },
   { title: 'Schedule', class: 'wide', cell: ({ schedule }) => schedule },
-  { title: 'Keeps', class: 'wide', cell: ({ keep }) => format.pairs(keep) || 'All' },
+  { title: 'Keeps', class: 'wide', cell: ({ keep }) => retention(keep) || 'All' },
   { title: 'Drills', class: 'wide', cell: (policy) => policy.drill_schedule ?? none() },
   { title: 'Next run', cell: nextRun },
 ];

@@ -1,7 +1,7 @@
 // Background jobs and their progress.
 
 import { cancelJob } from '../actions.js';
-import { get } from '../api.js';
+import { state } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { action, actionColumn, badge, bar, empty, heading, muted, table, time } from '../widgets.js';
@@ -44,7 +44,7 @@ export function open() {
   return {
     title: 'Jobs',
     async load() {
-      jobs = (await get('/jobs')).jobs.sort((a, b) => isRunning(b) - isRunning(a) || b.started_ms - a.started_ms);
+      jobs = state.overview.cluster.jobs.toSorted((a, b) => isRunning(b) - isRunning(a) || b.started_ms - a.started_ms);
     },
     view: () => [
       heading({ title: 'Jobs' }),

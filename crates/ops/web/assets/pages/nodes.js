@@ -1,7 +1,7 @@
 // All nodes with their drives and links, or one node or drive with its charts.
 
 import { drain, undrain } from '../actions.js';
-import { get, path, state } from '../api.js';
+import { IDLE, fullSample, path, state } from '../api.js';
 import { IoCharts } from '../charts.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
@@ -30,7 +30,11 @@ export function open({ kind, name, reload }) {
   let nodes, drives, subject;
 
   async function load() {
-    [{ nodes }, { drives }] = await Promise.all([get('/nodes'), get('/drives'), charts?.load()]);
+    const [sample] = await Promise.all([fullSample(), charts?.load()]);
+    const names = new Map(sample.nodes.map((node) => [node.id, node.name]));
+    const named = (link) => ({ ...link, peer: names.get(link.peer) ?? `n${link.peer}` });
+    nodes = sample.nodes.map((node) => ({ ...node, io: node.io ?? IDLE, links: node.links.map(named) }));
+    drives = sample.drives;
     subject = noun === 'drive' ? drives.find((drive) => drive.id === name) : nodes.find((node) => node.name === name);
     if (name && !subject) throw { status: 404, message: `${noun} "${name}" not found` };
   }

@@ -110,7 +110,7 @@ function health({ health: level, cluster }) {
         h('small', good < all ? ` of ${format.integer(all)} ${word}` : all > 0 && ` ${word}`),
       ),
     );
-  const { left_bytes: left, rate } = cluster.resync;
+  const { resync_left_bytes: left, resync_rate: rate } = cluster;
   const redundancy = cluster.survives_one_node
     ? 'All data stays available if any one node fails.'
     : 'The loss of a node could make data or metadata unavailable.';

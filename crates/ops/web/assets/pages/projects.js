@@ -37,8 +37,8 @@ const POOLS = [
   { title: 'Media', class: 'wide', cell: ({ media }) => media.join(', ') || muted(format.NONE) },
   { title: 'Drives', class: 'number wide', cell: ({ drives }) => drives.length },
   VOLUMES,
-  { title: 'Provisioned', class: 'number wide', cell: ({ capacity }) => format.bytes(capacity.provisioned_bytes) },
-  { title: 'Stored', cell: ({ capacity }) => usage(capacity.stored_bytes, capacity.usable_bytes) },
+  { title: 'Provisioned', class: 'number wide', cell: (pool) => format.bytes(pool.provisioned_bytes) },
+  { title: 'Stored', cell: (pool) => usage(pool.stored_bytes, pool.usable_bytes) },
 ];
 
 export function open() {

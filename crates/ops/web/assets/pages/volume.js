@@ -1,7 +1,7 @@
 // One volume: its I/O, its attachment, its replicas, and the tree of its snapshots and clones.
 
 import * as actions from '../actions.js';
-import { get, now, path, state } from '../api.js';
+import { IDLE, fullSample, get, now, path, state } from '../api.js';
 import { IoCharts } from '../charts.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
@@ -25,6 +25,8 @@ import { backupState, drillState } from './backups.js';
 
 /** The tree is expensive, so it is fetched this rarely unless there is a sign that it has changed. */
 const TREE_INTERVAL_MS = 20000;
+/** The number of volumes whose snapshots the tree shows. Each costs a request to the leader. */
+const TREE_VOLUMES_MAX = 32;
 /** The number of snapshots or clones that a branch of the tree shows at first. */
 const BRANCH_MAX = 12;
 /** The properties that the page shows unless they have their default value. */
@@ -39,13 +41,32 @@ const SETTINGS = {
   expires: 'Expires',
 };
 
+/** Returns the snapshots of a volume and of its clones, by volume. Beyond the limit, a clone appears without any. */
+async function fetchTree(root) {
+  const tree = new Map([[root, []]]);
+  let fetched = 0;
+  // The iteration also visits the clones that it adds.
+  for (const name of tree.keys()) {
+    if (fetched++ === TREE_VOLUMES_MAX) break;
+    const { snapshots } = await get(path`/volumes/${name}/snapshots`).catch((error) => {
+      if (error.status !== 404) throw error;
+      return { snapshots: [] };
+    });
+    tree.set(name, snapshots);
+    // A clone with a space in its name is in the trash.
+    const clones = snapshots.flatMap((snapshot) => snapshot.clones).filter((clone) => !clone.includes(' '));
+    for (const clone of clones) tree.set(clone, tree.get(clone) ?? []);
+  }
+  return tree;
+}
+
 export function open({ name, reload }) {
   const charts = new IoCharts({ volume: name });
   const expanded = new Set();
-  let volume, settings, tree, treeVersion, backups;
+  let volume, sample, settings, tree, treeVersion, backups;
 
   async function load() {
-    volume = await get(path`/volumes/${name}`);
+    [volume, sample] = await Promise.all([get(path`/volumes/${name}`), fullSample()]);
     const version = [
       volume.snapshots,
       state.overview?.cluster.last_event,
@@ -53,7 +74,7 @@ export function open({ name, reload }) {
     ].join();
     const loadTree = async () => {
       settings = (await get(path`/volumes/${name}/properties`)).properties;
-      tree = new Map(Object.entries((await get(path`/volumes/${name}/tree`)).volumes));
+      tree = await fetchTree(name);
       treeVersion = version;
     };
     const loadBackups = async () => {
@@ -103,7 +124,7 @@ export function open({ name, reload }) {
       h('div.problems', problems(volume)),
       h('section.card.properties', properties(volume, settings, backups)),
       h('div.subheading', h('h2', 'Guest I/O'), charts.rangePicker(reload)),
-      charts.view(volume.io),
+      charts.view(sample.volumes.find((active) => active.name === name)?.io ?? IDLE),
       h(
         'div.columns.two.uneven',
         card(
@@ -120,7 +141,7 @@ export function open({ name, reload }) {
         card(
           'Replicas',
           muted(`${format.count(volume.chunk_count, 'chunk')} of ${format.bytes(volume.chunk_bytes)}`),
-          replicas(volume),
+          replicas(volume, sample.drives),
         ),
       ),
     ];
@@ -166,7 +187,8 @@ function backupFacts({ repositories, volumes, drills }) {
 }
 
 function properties(volume, settings, backups) {
-  const { session, parent, policies, published_to: hosts } = volume;
+  const { session, parent, policies } = volume;
+  const hosts = volume.publication?.hosts ?? [];
   const attachment =
     session?.kind === 'guest'
       ? [nodeLink(session.node), muted(session.node_up ? ` for ${format.since(session.since_ms)}` : ' (node is down)')]
@@ -192,8 +214,10 @@ function properties(volume, settings, backups) {
   );
 }
 
-function replicas({ placement, faults }) {
-  const status = ({ drive, drive_state: driveState }) => {
+function replicas({ placement, faults }, drives) {
+  const find = (id) => drives.find((drive) => drive.id === id);
+  const status = ({ drive }) => {
+    const driveState = find(drive)?.state;
     if (driveState && !['up', 'draining'].includes(driveState)) return driveState;
     return faults.some((fault) => fault.drive === drive) ? 'stale' : 'in sync';
   };
@@ -201,7 +225,7 @@ function replicas({ placement, faults }) {
     { title: 'Node', cell: ({ node }) => nodeLink(node) },
     {
       title: 'Drive',
-      cell: ({ drive, path: device }) => h('a.mono', { href: path`#/drives/${drive}`, title: device }, drive),
+      cell: ({ drive }) => h('a.mono', { href: path`#/drives/${drive}`, title: find(drive)?.path }, drive),
     },
     { title: 'Chunks', class: 'number wide', cell: ({ chunks }) => format.integer(chunks) },
     { title: 'State', cell: (share) => badge(status(share)) },

@@ -82,7 +82,7 @@ export function open({ parameters, reload }) {
   }
 
   async function load() {
-    const target = `/volumes${query({ ...selection, limit: PAGE_SIZE })}`;
+    const target = `/search/volumes${query({ ...selection, limit: PAGE_SIZE })}`;
     const fresh = await get(target);
     if (!fresh.volumes.length && selection.offset) {
       selection.offset = 0;

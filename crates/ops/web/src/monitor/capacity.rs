@@ -3,7 +3,7 @@
 //! Raw free space divided by the number of copies overstates it, because the copies of a chunk must be in different
 //! failure domains. The estimates assume that the balancer keeps the drives of each domain evenly filled.
 
-use api::v1::{CapacitySummary, Drive, Node, Pool};
+use api::v1::{self, CapacitySummary, Drive, Node, Pool};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The default number of copies of a volume.
@@ -61,7 +61,9 @@ fn by_domain(nodes: &[Space], copies: usize, amount: fn(&Space) -> u64) -> Vec<u
 pub fn summarize(nodes: &[Node], drives: &[Drive], totals: Totals) -> CapacitySummary {
     let space = |node| {
         let mut space = Space { node, limit: 0, free: 0 };
-        for drive in drives.iter().filter(|drive| drive.node == node.id && drive.state == "up") {
+        for drive in
+            drives.iter().filter(|drive| drive.node == node.id && drive.state() == v1::DriveState::Up)
+        {
             let limit = drive.capacity / 100 * totals.full_percent;
             space.limit += limit;
             space.free += limit.saturating_sub(drive.used);
@@ -138,7 +140,13 @@ mod tests {
             let node = Node { id, name: format!("n{id}"), zone: (*zone).into(), up: true, ..Node::default() };
             (
                 node,
-                Drive { node: id, state: "up".into(), capacity: *capacity, used: *used, ..Drive::default() },
+                Drive {
+                    node: id,
+                    state: v1::DriveState::Up.into(),
+                    capacity: *capacity,
+                    used: *used,
+                    ..Drive::default()
+                },
             )
         };
         (1..).zip(all).map(one).unzip()

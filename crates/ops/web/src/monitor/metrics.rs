@@ -103,7 +103,7 @@ impl Cluster {
         let drives = self.sample.drives.iter().filter_map(|sample| sample.drive.as_ref()).map(|drive| {
             let (node, id, path) =
                 (drive.node_name.clone(), DriveId(drive.id).to_string(), drive.path.clone());
-            let is_up = matches!(&*drive.state, "up" | "draining");
+            let is_up = matches!(drive.state(), v1::DriveState::Up | v1::DriveState::Draining);
             (vec![("node", node), ("drive", id), ("path", path)], Gauge(is_up.into()))
         });
         page.add_family("blockd_drive_up", "1 if the drive and its node are up", drives);
@@ -122,7 +122,7 @@ impl Cluster {
         add("blockd_volume_size_bytes", "Size of the volume", |volume| Some(volume.size));
         add("blockd_volume_used_bytes", "Space that one copy occupies, with snapshots", |volume| volume.used);
         add("blockd_volume_degraded", "1 if the volume has reduced redundancy", |volume| {
-            Some((volume.state == "degraded").into())
+            Some((volume.state() == v1::VolumeState::Degraded).into())
         });
         let names: BTreeMap<u32, &String> = self.nodes().map(|node| (node.id, &node.name)).collect();
         let attached = self.volumes.iter().filter_map(|volume| {
@@ -133,7 +133,7 @@ impl Cluster {
     }
 
     fn add_work(&self, page: &mut Page) {
-        let running = || self.sample.jobs.iter().filter(|job| job.state == "running");
+        let running = || self.sample.jobs.iter().filter(|job| job.state() == v1::JobState::Running);
         let stalled = running().filter(|job| !job.problem.is_empty());
         page.add("blockd_cluster_jobs_running", "Running jobs", Gauge(running().count() as u64));
         page.add(
@@ -142,8 +142,11 @@ impl Cluster {
             Gauge(stalled.count() as u64),
         );
         let progress = running().map(|job| {
-            let labels =
-                vec![("id", job.id.to_string()), ("kind", job.kind.clone()), ("target", job.target.clone())];
+            let labels = vec![
+                ("id", job.id.to_string()),
+                ("kind", job.kind().to_string()),
+                ("target", job.target.clone()),
+            ];
             (labels, FloatGauge(job.done as f64 / job.total.max(1) as f64))
         });
         page.add_family("blockd_job_progress_ratio", "Progress of a running job", progress);
@@ -236,7 +239,7 @@ mod tests {
             drives: vec![v1::DriveSample { drive: Some(Default::default()), ..Default::default() }],
             metads: vec![v1::MetadSample { metad: Some(Default::default()), ..Default::default() }],
             pools: vec![v1::Pool { capacity: Some(Default::default()), ..Default::default() }],
-            jobs: vec![v1::Job { state: "running".into(), ..Default::default() }],
+            jobs: vec![v1::Job { state: v1::JobState::Running.into(), ..Default::default() }],
             ..Default::default()
         };
         let cluster = Cluster {

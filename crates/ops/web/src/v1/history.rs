@@ -1,98 +1,33 @@
 //! This metad's history of I/O and capacity.
 
-use super::parse_drive;
-use crate::app::Shared;
+use crate::app::App;
 use crate::error::{Error, Result};
 use crate::monitor::history::{self, Points, Subject};
-use api::v1::ShowVolumeRequest;
-use axum::Json;
-use axum::extract::{Query, State};
+use api::v1::{self, ShowVolumeRequest};
 use client::control::Rpc;
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
-/// A period that ends now. `live` is five minutes.
-#[derive(Clone, Copy, Default, Deserialize, ToSchema)]
-#[serde(rename_all = "lowercase")]
-enum Range {
-    #[default]
-    Live,
-    Hour,
-    Day,
-    Month,
-    Year,
-}
-
-impl From<Range> for history::Range {
-    fn from(range: Range) -> history::Range {
-        match range {
-            Range::Live => history::Range::Live,
-            Range::Hour => history::Range::Hour,
-            Range::Day => history::Range::Day,
-            Range::Month => history::Range::Month,
-            Range::Year => history::Range::Year,
-        }
+fn period(range: v1::HistoryRange) -> history::Range {
+    match range {
+        v1::HistoryRange::Live | v1::HistoryRange::Unspecified => history::Range::Live,
+        v1::HistoryRange::Hour => history::Range::Hour,
+        v1::HistoryRange::Day => history::Range::Day,
+        v1::HistoryRange::Month => history::Range::Month,
+        v1::HistoryRange::Year => history::Range::Year,
     }
 }
 
-/// The time axis of a history. Each list of values has one element per time, which is null where nothing was measured.
-#[derive(Serialize, ToSchema)]
-struct Axis {
-    /// The length of the requested period.
-    range_seconds: u64,
-    /// The time over which each value is averaged.
-    step_seconds: u64,
-    /// The start of each step.
-    time_ms: Vec<u64>,
+fn axis<T>(range: history::Range, points: &Points<T>) -> Option<v1::HistoryAxis> {
+    let time_ms = points.iter().map(|(secs, _)| secs * 1000).collect();
+    Some(v1::HistoryAxis { range_seconds: range.secs(), step_seconds: range.step_secs(), time_ms })
 }
 
-impl Axis {
-    fn new<T>(range: history::Range, points: &Points<T>) -> Axis {
-        let time_ms = points.iter().map(|(secs, _)| secs * 1000).collect();
-        Axis { range_seconds: range.secs(), step_seconds: range.step_secs(), time_ms }
-    }
+/// Returns one value per point, or NaN where nothing was measured.
+fn column<T, V: From<f32>>(points: &Points<T>, value: impl Fn(&T) -> Option<V>) -> Vec<V> {
+    points.iter().map(|(_, point)| point.as_ref().and_then(&value).unwrap_or(f32::NAN.into())).collect()
 }
 
-fn column<T, V>(points: &Points<T>, value: impl Fn(&T) -> Option<V>) -> Vec<Option<V>> {
-    points.iter().map(|(_, point)| point.as_ref().and_then(&value)).collect()
-}
-
-#[derive(Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
-#[serde(deny_unknown_fields)]
-pub struct IoQuery {
-    /// The period. I/O is not kept for a year.
-    #[param(inline)]
-    range: Option<Range>,
-    /// Selects the guests of the volume with this name.
-    volume: Option<String>,
-    /// Selects the guests on the node with this name.
-    node: Option<String>,
-    /// Selects the drive with this id.
-    drive: Option<String>,
-}
-
-/// Past I/O.
-#[derive(Serialize, ToSchema)]
-pub struct IoHistory {
-    #[serde(flatten)]
-    axis: Axis,
-    read_iops: Vec<Option<f32>>,
-    write_iops: Vec<Option<f32>>,
-    read_bytes_per_second: Vec<Option<f32>>,
-    write_bytes_per_second: Vec<Option<f32>>,
-    read_latency_seconds: Vec<Option<f32>>,
-    write_latency_seconds: Vec<Option<f32>>,
-    p99_latency_seconds: Vec<Option<f32>>,
-}
-
-/// Returns the past I/O of all guests, or of one volume, node or drive.
-#[utoipa::path(
-    get, path = "/api/v1/history/io", params(IoQuery),
-    responses((status = 200, description = "The history", body = IoHistory))
-)]
-pub async fn show_io_history(State(app): Shared, Query(query): Query<IoQuery>) -> Result<Json<IoHistory>> {
-    let range = history::Range::from(query.range.unwrap_or_default());
+pub async fn io(app: &App, query: v1::IoHistoryRequest) -> Result<v1::IoHistory> {
+    let range = period(query.range());
     if range == history::Range::Year {
         return Err(Error::malformed("the history of I/O covers at most a month"));
     }
@@ -100,7 +35,7 @@ pub async fn show_io_history(State(app): Shared, Query(query): Query<IoQuery>) -
         (None, None, None) => Subject::Cluster,
         (Some(name), None, None) => Subject::Volume(name),
         (None, Some(name), None) => Subject::Node(name),
-        (None, None, Some(id)) => Subject::Drive(parse_drive(&id)?),
+        (None, None, Some(id)) => Subject::Drive(id),
         _ => return Err(Error::malformed("only one of volume, node and drive may be given")),
     };
     // The history is kept by name, and an earlier volume may have had the same one.
@@ -112,8 +47,8 @@ pub async fn show_io_history(State(app): Shared, Query(query): Query<IoQuery>) -
     }
     let mut points = app.monitor.history().io(&subject, range);
     points.retain(|(secs, _)| secs + range.step_secs() > created_secs);
-    Ok(Json(IoHistory {
-        axis: Axis::new(range, &points),
+    Ok(v1::IoHistory {
+        axis: axis(range, &points),
         read_iops: column(&points, |point| Some(point.read_iops)),
         write_iops: column(&points, |point| Some(point.write_iops)),
         read_bytes_per_second: column(&points, |point| Some(point.read_bytes_per_second)),
@@ -121,43 +56,16 @@ pub async fn show_io_history(State(app): Shared, Query(query): Query<IoQuery>) -
         read_latency_seconds: column(&points, |point| point.read_latency_seconds),
         write_latency_seconds: column(&points, |point| point.write_latency_seconds),
         p99_latency_seconds: column(&points, |point| point.p99_latency_seconds),
-    }))
+    })
 }
 
-#[derive(Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
-#[serde(deny_unknown_fields)]
-pub struct CapacityQuery {
-    /// The period.
-    #[param(inline)]
-    range: Option<Range>,
-}
-
-/// Past capacity. `Capacity` describes the amounts.
-#[derive(Serialize, ToSchema)]
-pub struct CapacityHistory {
-    #[serde(flatten)]
-    axis: Axis,
-    stored_bytes: Vec<Option<f64>>,
-    usable_bytes: Vec<Option<f64>>,
-    provisioned_bytes: Vec<Option<f64>>,
-}
-
-/// Returns the past capacity of the cluster.
-#[utoipa::path(
-    get, path = "/api/v1/history/capacity", params(CapacityQuery),
-    responses((status = 200, description = "The history", body = CapacityHistory))
-)]
-pub async fn show_capacity_history(
-    State(app): Shared,
-    Query(query): Query<CapacityQuery>,
-) -> Json<CapacityHistory> {
-    let range = query.range.unwrap_or_default().into();
+pub fn capacity(app: &App, query: v1::CapacityHistoryRequest) -> v1::CapacityHistory {
+    let range = period(query.range());
     let points = app.monitor.history().capacity(range);
-    Json(CapacityHistory {
-        axis: Axis::new(range, &points),
+    v1::CapacityHistory {
+        axis: axis(range, &points),
         stored_bytes: column(&points, |point| Some(point.stored.round())),
         usable_bytes: column(&points, |point| Some(point.usable.round())),
         provisioned_bytes: column(&points, |point| Some(point.provisioned.round())),
-    })
+    }
 }

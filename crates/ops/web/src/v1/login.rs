@@ -11,10 +11,9 @@ use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use serde::Serialize;
 use std::time::Instant;
-use utoipa::ToSchema;
 
 /// The identity of the caller.
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
 pub struct Login {
     /// The name of the token. Null if the caller is not authenticated.
     name: Option<String>,
@@ -26,7 +25,7 @@ pub struct Login {
 
 impl From<Caller> for Login {
     fn from(Caller { token, .. }: Caller) -> Login {
-        let may_change = token.may("POST /api/v1/volumes");
+        let may_change = token.is_among(tenancy::roles::Callers::OPERATORS);
         Login { name: Some(token.name), role: Some(token.role), may_change }
     }
 }
@@ -37,7 +36,6 @@ fn set_cookie(request: &Parts, value: &str, secs: u64) -> [(HeaderName, String);
 }
 
 /// Tells whether the caller is authenticated, and as whom.
-#[utoipa::path(get, path = "/api/v1/session", responses((status = 200, description = "The caller", body = Login)))]
 pub async fn show_session(State(app): Shared, request: Parts) -> Result<Json<Login>> {
     let Some(credential) = Credential::of(&request) else { return Ok(Json(Login::default())) };
     match auth::authenticate(&app, credential).await {
@@ -51,7 +49,6 @@ pub async fn show_session(State(app): Shared, request: Parts) -> Result<Json<Log
 }
 
 /// Opens a session for the token in the `Authorization` header, and sets its cookie.
-#[utoipa::path(post, path = "/api/v1/session", responses((status = 200, description = "The caller", body = Login)))]
 pub async fn log_in(
     State(app): Shared,
     Extension(caller): Extension<Caller>,
@@ -66,7 +63,6 @@ pub async fn log_in(
 }
 
 /// Ends the session of the request's cookie.
-#[utoipa::path(delete, path = "/api/v1/session", responses((status = 204, description = "The session has ended")))]
 pub async fn log_out(
     State(app): Shared,
     Extension(caller): Extension<Caller>,

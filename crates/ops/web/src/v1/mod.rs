@@ -1,36 +1,53 @@
-//! The handlers of `/api/v1`.
-//!
-//! The JSON types are separate from the protobuf messages, so that those can change without breaking clients. Their
-//! field names and units are those of `blockctl --format json`. Their doc comments become the OpenAPI description.
+//! The part of `/api/v1` that this server answers by itself: `MonitorService`, the login, and the dashboard's stream.
+//! `monitor.proto` documents the calls.
 
-pub mod actions;
-pub mod audit;
-pub mod backups;
-pub mod catalog;
-pub mod cluster;
-pub mod history;
-pub mod keys;
+mod backups;
+mod history;
 pub mod login;
-pub mod pools;
+mod overview;
 pub mod stream;
-pub mod tasks;
-mod types;
-pub mod volumes;
+mod tasks;
+mod volumes;
 
+use crate::app::App;
+use crate::auth::Caller;
 use crate::error::{Error, Result};
+use schema::json;
+use schema::reflect::DynamicMessage;
 
-/// Parses a drive's id.
-fn parse_drive(text: &str) -> Result<u64> {
-    let id = u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16);
-    id.ok_or_else(|| Error::malformed(format!("\"{text}\" is not a drive id of 16 hexadecimal digits")))
+/// Answers the call of `MonitorService` with this name.
+pub async fn answer(
+    app: &App,
+    caller: &Caller,
+    name: &str,
+    request: &DynamicMessage,
+) -> Result<serde_json::Value> {
+    Ok(match name {
+        "ShowOverview" => json::of(&overview::show(app, typed(request)?).await),
+        "ShowIoHistory" => json::of(&history::io(app, typed(request)?).await?),
+        "ShowCapacityHistory" => json::of(&history::capacity(app, typed(request)?)),
+        "SearchVolumes" => json::of(&volumes::search(app, caller, typed(request)?).await?),
+        "ListRepositories" => json::of(&backups::list_repositories(app).await?),
+        "ListLatestBackups" => json::of(&backups::list_latest_backups(app, typed(request)?).await?),
+        "ListBackups" => json::of(&backups::list_backups(app, caller, typed(request)?).await?),
+        "ListBackupPolicies" => json::of(&backups::list_backup_policies(app).await?),
+        "ListDrills" => json::of(&backups::list_drills(app, typed(request)?).await?),
+        "ListStandbys" => json::of(&backups::list_standbys(app).await?),
+        "ListTiers" => json::of(&backups::list_tiers(app).await?),
+        "ListTasks" => json::of(&tasks::list_tasks(app).await?),
+        "ShowTask" => json::of(&tasks::show_task(app, caller, typed(request)?).await?),
+        "CancelTask" => json::of(&tasks::cancel_task(app, caller, typed(request)?).await?),
+        "StartBackup" => json::of(&tasks::start_backup(app, caller, typed(request)?).await?),
+        "StartRestore" => json::of(&tasks::start_restore(app, caller, typed(request)?).await?),
+        _ => unreachable!("a test makes every call, and {name} has no handler"),
+    })
 }
 
-/// Converts each message of a list to its JSON type.
-fn convert<'a, M: 'a, T: From<&'a M>>(messages: impl IntoIterator<Item = &'a M>) -> Vec<T> {
-    messages.into_iter().map(T::from).collect()
+fn typed<M: prost::Message + Default>(request: &DynamicMessage) -> Result<M> {
+    request.transcode_to().map_err(|error| Error::malformed(error.to_string()))
 }
 
-/// Returns `None` for the empty string, which is how protobuf represents a missing one.
-fn non_empty(text: &str) -> Option<String> {
-    (!text.is_empty()).then(|| text.to_owned())
+/// Returns the number of the enum value with this word.
+fn enum_number<E: std::str::FromStr + Into<i32>>(word: &str) -> i32 {
+    word.parse::<E>().map_or(0, E::into)
 }

@@ -1,21 +1,23 @@
-//! The stream of server-sent events.
+//! Streams of server-sent events: the dashboard's own, and those of the leader's `Watch` calls.
 
-use super::cluster::{EVENTS_MAX, Overview};
-use super::types::Event;
+use super::overview;
 use crate::app::{App, STREAMS_MAX, Shared};
-use crate::auth::{Caller, Credential, authenticate};
+use crate::auth::{Caller, authenticate};
 use crate::error::{Error, Result};
-use api::https::Client;
 use api::v1::ListEventsRequest;
 use axum::Extension;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::{IntoResponse, Sse, sse};
+use axum::response::{IntoResponse, Response, Sse, sse};
 use client::control::Rpc;
 use proto::ErrorCode;
+use schema::json;
+use schema::reflect::DynamicMessage;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
 
 /// A client that accepts no message for this long loses its stream.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,22 +28,52 @@ type Message = std::result::Result<sse::Event, axum::Error>;
 ///
 /// An `overview` message has an `Overview` as its data, and is sent about every two seconds. An `event` message has an
 /// `Event`. The stream ends when its token or session does.
-#[utoipa::path(
-    get, path = "/api/v1/stream",
-    params(("Last-Event-ID" = Option<u64>, Header, description = "Resume after the event with this number")),
-    responses((status = 200, description = "Server-sent events", content_type = "text/event-stream"))
-)]
 pub async fn follow_cluster(
     State(app): Shared,
     Extension(caller): Extension<Caller>,
-    client: Option<Extension<Client>>,
+
     headers: HeaderMap,
-) -> Result<impl IntoResponse> {
+) -> Result<Response> {
     let after = headers.get("last-event-id").map(|id| {
         let number = id.to_str().ok().and_then(|id| id.parse().ok());
         number.ok_or_else(|| Error::malformed("Last-Event-ID is not the number of an event"))
     });
     let after = after.transpose()?;
+    open(&app.clone(), |sender| async move { feed(&app, &caller, after, &sender).await })
+}
+
+/// Passes on the messages of a call. If the call fails, the last message is of the kind `error`.
+pub fn relay(app: Arc<App>, caller: Caller, mut messages: Streaming<DynamicMessage>) -> Result<Response> {
+    open(&app.clone(), |sender| async move {
+        loop {
+            let message = match messages.message().await {
+                Ok(message) => message?,
+                Err(status) => {
+                    let error = sse::Event::default().event("error").json_data(Error::from(status));
+                    return sender.send_timeout(error, SEND_TIMEOUT).await.ok();
+                }
+            };
+            renew(&app, &caller).await?;
+            sender
+                .send_timeout(sse::Event::default().json_data(json::write(&message)), SEND_TIMEOUT)
+                .await
+                .ok()?;
+        }
+    })
+}
+
+/// Keeps the caller's connection open, unless its token or session has ended.
+async fn renew(app: &App, caller: &Caller) -> Option<()> {
+    authenticate(app, caller.credential).await.ok()?;
+    caller.client.trust();
+    Some(())
+}
+
+/// Responds with the messages that `feed` sends. It is stopped when the client disconnects.
+fn open<F>(app: &App, feed: impl FnOnce(mpsc::Sender<Message>) -> F) -> Result<Response>
+where
+    F: Future<Output = Option<()>> + Send + 'static,
+{
     let permit = app.streams.clone().try_acquire_owned().map_err(|_| {
         Error::new(
             StatusCode::TOO_MANY_REQUESTS,
@@ -51,24 +83,24 @@ pub async fn follow_cluster(
         .cause(format!("{STREAMS_MAX} streams are open"))
         .remedy("close some of them, or use another metad")
     })?;
-    let client = client.map(|Extension(client)| client).unwrap_or_default();
+
     let (sender, messages) = mpsc::channel(4);
+    let feeding = feed(sender.clone());
     tokio::spawn(async move {
         tokio::select! {
-            _ = feed(&app, &client, caller.credential, after, &sender) => {}
+            _ = feeding => {}
             () = sender.closed() => {}
         }
         drop(permit);
     });
     // The header keeps nginx from buffering the stream.
-    Ok(([("x-accel-buffering", "no")], Sse::new(ReceiverStream::new(messages))))
+    Ok(([("x-accel-buffering", "no")], Sse::new(ReceiverStream::new(messages))).into_response())
 }
 
 /// Sends messages until the client stalls or its credential becomes invalid.
 async fn feed(
     app: &App,
-    client: &Client,
-    credential: Credential,
+    caller: &Caller,
     mut after: Option<u64>,
     sender: &mpsc::Sender<Message>,
 ) -> Option<()> {
@@ -80,20 +112,22 @@ async fn feed(
         // After a failure, the next round asks for the same events again.
         if let Some(sent) = after.filter(|sent| Some(*sent) < latest)
             && let Ok(log) =
-                app.call(ListEventsRequest { after: sent, limit: EVENTS_MAX }, Rpc::list_events).await
+                app.call(ListEventsRequest { after: sent, limit: u32::MAX }, Rpc::list_events).await
         {
             for event in &log.events {
                 let message = sse::Event::default().event("event").id(event.number.to_string());
-                sender.send_timeout(message.json_data(Event::from(event)), SEND_TIMEOUT).await.ok()?;
+                sender.send_timeout(message.json_data(json::of(event)), SEND_TIMEOUT).await.ok()?;
                 after = Some(event.number);
             }
         }
         // With an id here, a client can resume even if it has not received any event yet.
         let message =
             after.iter().fold(sse::Event::default().event("overview"), |m, id| m.id(id.to_string()));
-        sender.send_timeout(message.json_data(Overview::new(app, &view)), SEND_TIMEOUT).await.ok()?;
+        sender
+            .send_timeout(message.json_data(json::of(&overview::of(app, &view, false))), SEND_TIMEOUT)
+            .await
+            .ok()?;
         views.changed().await.ok()?;
-        authenticate(app, credential).await.ok()?;
-        client.trust();
+        renew(app, caller).await?;
     }
 }

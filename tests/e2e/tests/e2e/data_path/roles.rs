@@ -62,7 +62,11 @@ fn check_commands(cluster: &Cluster) -> Result<()> {
     // A cluster of one node always has a warning.
     assert_ne!(cluster.command("--format json cluster status").outcome()?.json()?["checks"], json!([]));
     assert_eq!(as_user(cluster, "eve", "--format json cluster status")?.json()?["checks"], json!([]));
-    eventually(60, || as_user(cluster, "ann", "--format json cluster status")?.json()?.uint("usable_bytes"))?;
+    eventually(60, || {
+        let status = as_user(cluster, "ann", "cluster status")?;
+        ensure!(status.text().contains("Usable:"), "{status}");
+        Ok(())
+    })?;
     let text = as_user(cluster, "bob", "snapshot delete lab/db@s")?.error_code("E1408")?.text();
     ensure!(!text.contains(SECRET), "{text}");
     for command in [

@@ -218,7 +218,7 @@ fn replicas_of_a_lost_node_are_rebuilt_elsewhere() -> Result<()> {
     eventually(120, || {
         let shown = [cluster.show(volumes[0])?, cluster.show(volumes[1])?];
         for (seen, volume) in showed_estimate.iter_mut().zip(&shown) {
-            *seen |= volume["resync"]["left_seconds"].is_u64();
+            *seen |= ["left_bytes", "rate"].iter().all(|key| volume["resync"][key].as_u64() > Some(0));
         }
         shown.iter().try_for_each(|volume| ensure_rebuilt_without(volume, &victim))
     })?;

@@ -24,11 +24,12 @@ fn the_http_api_authenticates_acts_streams_and_outlasts_the_quorum() -> Result<(
     check_revocation_during_a_request(&cluster, &admin)?;
     admin.get(&format!("/api/v1/volumes/{}", "a".repeat(20_000)))?.expect(404)?;
     let mut stream = Stream::open(&reader, &[])?;
-    let start = stream.next("overview")?.uint("cluster/last_event")?;
+    let start = stream.next("overview")?.uint("sample/last_event")?;
     check_volume_actions(&cluster, &ann)?;
     check_drains(&ann)?;
     check_projects_and_pools(&cluster, &ann)?;
     check_encryption(&cluster, &ann, &reader)?;
+    check_same_json(&cluster, &ann)?;
 
     let first = stream.next("event")?;
     ensure!(first.uint("number")? == start + 1, "{first}");
@@ -115,9 +116,13 @@ fn check_refusals(admin: &Https, reader: &Https) -> Result<()> {
     refused(post(reader, "/volumes", json!({"name": "v", "size_bytes": MIB}))?, 403, "E2611")?;
     ensure!(reader.get("/api/v1/volumes")?.expect(200)?.header("cache-control")? == "no-store");
 
+    // An option that is ignored could make a script act on the wrong volumes.
+    refused(admin.get("/api/v1/volumes?selector=a")?, 400, "E2613")?;
+    refused(admin.send("DELETE", "/api/v1/volumes/v", &[], Some(&json!({"now": true})))?, 400, "E2613")?;
+    refused(post(admin, "/balance?dry_run=true", json!({}))?, 400, "E2613")?;
     refused(admin.get("/api/v1/nothing")?, 404, "E2614")?;
     refused(admin.get("/api/v1/jobs/j1/cancel")?, 405, "E2614")?;
-    refused(admin.get("/api/v1/volumes?sort=colour")?, 400, "E2613")?;
+    refused(admin.get("/api/v1/search/volumes?sort=colour")?, 400, "E2613")?;
     refused(post(admin, "/volumes", json!({"name": "v", "size": "1GiB"}))?, 400, "E2613")?;
     refused(post(admin, "/volumes", json!({"name": "v".repeat(33_000), "size_bytes": MIB}))?, 413, "E2613")?;
     refused(post(admin, "/volumes", json!({"name": "<b>", "size_bytes": MIB}))?, 400, "E1006")?;
@@ -162,13 +167,13 @@ fn check_sessions(admin: &Https) -> Result<()> {
 
 fn check_volume_actions(cluster: &Cluster, api: &Https) -> Result<()> {
     let delete = |path: &str| api.send("DELETE", &format!("/api/v1/volumes/{path}"), &[], None);
-    let names = |query: &str| read(api, &format!("/volumes{query}"))?.strings("volumes", "name");
+    let names = |query: &str| read(api, &format!("/search/volumes{query}"))?.strings("volumes", "name");
     ensure!(names("")?.is_empty());
-    post(api, "/volumes", json!({"name": "web", "size_bytes": 32 * MIB}))?.expect(201)?;
+    post(api, "/volumes", json!({"name": "web", "size_bytes": 32 * MIB}))?.expect(200)?;
     ensure!(names("")? == ["web"], "the shared list hides the caller's own change");
     refused(post(api, "/volumes", json!({"name": "web", "size_bytes": MIB}))?, 409, "E1008")?;
     cluster.wait("web", "healthy")?;
-    post(api, "/volumes/web/grow", json!({"size_bytes": 64 * MIB}))?.expect(204)?;
+    post(api, "/volumes/web/grow", json!({"size_bytes": 64 * MIB}))?.expect(200)?;
     cluster.wait("web", "healthy")?;
     ensure!(
         post(api, "/volumes/web/grow", json!({"size_bytes": 32 * MIB}))?.status / 100 == 4,
@@ -179,24 +184,25 @@ fn check_volume_actions(cluster: &Cluster, api: &Https) -> Result<()> {
     ensure!(volume.strings("placement", "drive")? == shown.strings("placement", "drive")?, "{volume}");
 
     for name in ["monday", "spare"] {
-        post(api, "/volumes/web/snapshots", json!({"name": name, "labels": {"note": "x"}}))?.expect(201)?;
+        post(
+            api,
+            "/snapshots",
+            json!({"names": [{"volume": "web", "snapshot": name}], "labels": {"note": "x"}}),
+        )?
+        .expect(200)?;
     }
     delete("web/snapshots/spare")?.expect(204)?;
     ensure!(read(api, "/volumes/web/snapshots")?.strings("snapshots", "name")? == ["web@monday"]);
-    post(api, "/volumes/web/clone", json!({"name": "copy", "snapshot": "monday"}))?.expect(201)?;
+    post(api, "/volumes/web/clone", json!({"name": "copy", "snapshot": "monday"}))?.expect(200)?;
     cluster.wait("copy", "healthy")?;
-    post(api, "/volumes/copy/snapshots", json!({"name": "first"}))?.expect(201)?;
-    let tree = read(api, "/volumes/web/tree")?;
-    ensure!(
-        tree.string("volumes/web/0/clones/0")? == "copy"
-            && tree.string("volumes/copy/0/name")? == "copy@first"
-    );
+    post(api, "/snapshots", json!({"names": [{"volume": "copy", "snapshot": "first"}]}))?.expect(200)?;
+    ensure!(read(api, "/volumes/web/snapshots/monday")?.string("clones/0")? == "copy");
     eventually(60, || post(api, "/volumes/copy/rollback", json!({"snapshot": "first"}))?.expect(204))?;
     ensure!(cluster.snapshots("copy")?.len() == 2, "the rollback took no snapshot of the previous state");
 
     eventually(60, || delete("copy?with_snapshots=true")?.expect(200))?.json()?.uint("retained_until_ms")?;
     let id = read(api, "/trash")?.string("volumes/0/id")?.to_owned();
-    post(api, &format!("/trash/@{id}/restore"), json!({"name": "again"}))?.expect(201)?;
+    post(api, &format!("/trash/@{id}/restore"), json!({"name": "again"}))?.expect(200)?;
     ensure!(names("")? == ["again", "web"] && names("?search=WE")? == ["web"]);
 
     eventually(60, || {
@@ -216,17 +222,17 @@ fn check_projects_and_pools(cluster: &Cluster, api: &Https) -> Result<()> {
     let token = cluster.json("token create member --role admin --project lab")?;
     let member = api.with_token(Some(token.string("token")?));
     let volume = |name, size| json!({"name": name, "size_bytes": size, "properties": {"class": "gold"}, "labels": {"a": "1", "b": "2"}});
-    post(&member, "/volumes", volume("lab/v", MIB))?.expect(201)?;
-    refused(post(&member, "/volumes", volume("lab/w", 2 * MIB))?, 507, "E2705")?;
+    post(&member, "/volumes", volume("lab/v", MIB))?.expect(200)?;
+    refused(post(&member, "/volumes", volume("lab/w", 2 * MIB))?, 409, "E2705")?;
     send(&member, "PATCH", "/projects/lab", json!({"properties": {"quota": "none"}}))?.expect(403)?;
     send(&member, "PATCH", "/volumes/lab%2Fv", json!({"properties": {"iops": "none"}}))?.expect(403)?;
-    send(&member, "PATCH", "/volumes/lab%2Fv", json!({"labels": {"a": null}}))?.expect(204)?;
+    send(&member, "PATCH", "/volumes/lab%2Fv", json!({"remove_labels": ["a"]}))?.expect(204)?;
     send(api, "PATCH", "/volumes/lab%2Fv", json!({"properties": {"iops": "500"}}))?.expect(204)?;
 
     let properties = &read(&member, "/volumes/lab%2Fv/properties")?["properties"];
     ensure!(properties["iops"] == json!({"value": "500", "source": "local"}), "{properties}");
     ensure!(properties["copies"] == json!({"value": "1", "source": "class gold"}), "{properties}");
-    ensure!(read(api, "/volumes?selector=b=2,!a")?.strings("volumes", "name")? == ["lab/v"]);
+    ensure!(read(api, "/search/volumes?selector=b=2,!a")?.strings("volumes", "name")? == ["lab/v"]);
     ensure!(read(api, "/projects")?["projects"][0]["provisioned_bytes"] == MIB);
     ensure!(read(api, "/classes")?.strings("classes", "name")?.contains(&"gold".into()));
     let changes = read(api, "/audit?caller=token/member&object=lab/v&result=ok")?;
@@ -244,12 +250,14 @@ fn check_projects_and_pools(cluster: &Cluster, api: &Https) -> Result<()> {
 fn check_encryption(cluster: &Cluster, api: &Https, reader: &Https) -> Result<()> {
     cluster.ctl("key generate")?;
     let clone = json!({"name": "secret", "snapshot": "monday", "properties": {"encryption": "on"}});
-    post(api, "/volumes/web/clone", clone)?.expect(201)?;
+    post(api, "/volumes/web/clone", clone)?.expect(200)?;
     let (plain, secret) = (read(api, "/volumes/web")?, read(api, "/volumes/secret")?);
     ensure!(plain["encrypted"] == false && plain["key"].is_null(), "{plain}");
     ensure!(secret["encrypted"] == true && secret["inherits_plaintext"] == true, "{secret}");
     for (name, is_encrypted) in [("web", false), ("secret", true)] {
-        ensure!(read(api, &format!("/volumes?search={name}"))?["volumes"][0]["encrypted"] == is_encrypted);
+        ensure!(
+            read(api, &format!("/search/volumes?search={name}"))?["volumes"][0]["encrypted"] == is_encrypted
+        );
     }
     let listed = read(reader, "/keys")?;
     ensure!(listed.strings("keys", "id")? == [secret.string("key")?], "{listed}");
@@ -279,7 +287,13 @@ fn check_drains(api: &Https) -> Result<()> {
         let started = post(api, &format!("/{list}/{id}/drain"), json!({}))?.expect(200)?.json()?;
         wait_for("drain")?;
         ensure!(read(api, "/jobs")?.list("jobs")?.iter().any(|job| job["job"] == started["job"]["job"]));
+        let watch = format!("/api/v1/watch/jobs/{}", started.string("job/job")?);
+        let stream = api.open("GET", &watch, &[], None)?.into_body().into_reader();
+        refused(post(api, &format!("/{list}/{id}/undrain"), json!({"drain": true}))?, 400, "E2613")?;
         post(api, &format!("/{list}/{id}/undrain"), json!({}))?.expect(200)?;
+        let messages = std::io::read_to_string(stream)?;
+        let last: Value = messages.rsplit_once("data: ").context("the stream is empty")?.1.parse()?;
+        ensure!(["done", "cancelled"].contains(&last.string("state")?), "{messages}");
         wait_for("up")?;
     }
     Ok(())
@@ -299,7 +313,7 @@ fn check_outage(cluster: &Cluster, admin: &Https, unused: &Https) -> Result<()> 
     while stream.next("overview")?["outage"]["code"] != "METAD_NO_QUORUM" {}
 
     let overview = read(unused, "/overview")?;
-    ensure!(overview["health"] == "HEALTH_ERR" && overview.uint("cluster/nodes")? == 4, "{overview}");
+    ensure!(overview["health"] == "HEALTH_ERR" && overview.uint("sample/status/nodes")? == 4, "{overview}");
     log_in(unused)?;
     read(unused, "/history/io")?;
     let metrics = unused.get("/metrics")?.expect(200)?.body;
@@ -311,4 +325,40 @@ fn check_outage(cluster: &Cluster, admin: &Https, unused: &Https) -> Result<()> 
     admin.get("/healthz")?.expect(503)?;
     refused(admin.get("/api/v1/volumes")?, 503, "E1900")?;
     refused(post(admin, "/volumes", json!({"name": "late", "size_bytes": MIB}))?, 503, "E1900")
+}
+
+fn check_same_json(cluster: &Cluster, api: &Https) -> Result<()> {
+    for (command, path) in [
+        ("volume list", "/volumes"),
+        ("volume show web", "/volumes/web?chunk_limit=1024"),
+        ("volume get web", "/volumes/web/properties"),
+        ("volume list --trash", "/trash"),
+        ("snapshot list", "/snapshots"),
+        ("node list", "/nodes"),
+        ("node ok-to-stop n1", "/nodes/n1/ok-to-stop"),
+        ("drive list", "/drives"),
+        ("pool list", "/pools"),
+        ("project list", "/projects"),
+        ("class list", "/classes"),
+        ("policy list", "/policies"),
+        ("job list", "/jobs"),
+        ("key list", "/keys"),
+        ("token list", "/tokens"),
+        ("user list", "/users"),
+        ("events", "/events"),
+        ("cluster config get", "/settings"),
+        ("cluster metads", "/metads"),
+        ("cluster versions", "/versions"),
+        ("cluster orphans", "/orphans"),
+    ] {
+        // The state may change between the two requests.
+        eventually(60, || {
+            let mut printed = cluster.json(command)?;
+            printed.as_object_mut().context("the output is not an object")?.remove("schema");
+            let served = read(api, path)?;
+            ensure!(printed == served, "{command} prints {printed}, but {path} returns {served}");
+            Ok(())
+        })?;
+    }
+    Ok(())
 }

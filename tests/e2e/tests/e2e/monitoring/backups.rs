@@ -31,7 +31,7 @@ fn clients_start_backups_and_the_cluster_warns_without_any_backup_daemon() -> Re
     ensure!(warnings(&cluster)? == ["BACKUP_FAILED"], "{:?}", warnings(&cluster)?);
 
     cluster.kill("b1 b2 b3")?;
-    let queued = post(&api, "/backups", &json!({"repository": "nas", "volumes": ["survey"]}), 202)?;
+    let queued = post(&api, "/backups", &json!({"repository": "nas", "volumes": ["survey"]}), 200)?;
     let task = format!("/tasks/{}", queued.string("job")?);
     post(&api, &format!("{task}/cancel"), &json!({}), 204)?;
     ensure!(get(&api, &task)?["state"] == "cancelled");
@@ -95,7 +95,7 @@ async fn use_the_cache(client: &client::Cluster) -> Result<()> {
 
 fn use_the_http_api(cluster: &Cluster, api: &Https, wait: impl Fn(TaskId) -> Result<()>) -> Result<()> {
     let run = |path: &str, body: Value| {
-        let task = post(api, path, &body, 202)?;
+        let task = post(api, path, &body, 200)?;
         wait(TaskId::parse(task.string("job")?).context("not a task ID")?)
     };
     post(api, "/backups", &json!({"repository": "typo", "volumes": ["survey"]}), 404)?;

@@ -136,7 +136,9 @@ fn check_capacity(cluster: &Cluster) -> Result<()> {
     assert!(usable.abs_diff(raw / 3 * 95 / 100) < 1 << 20, "{df}");
     assert!(df.uint("free_after_node_loss_bytes")?.abs_diff(raw / 4 * 95 / 100) < 1 << 20, "{df}");
     assert!(df["days_until_full"].is_null());
-    assert_eq!(cluster.json("cluster status")?.uint("usable_bytes")?, usable);
+    assert!(
+        cluster.ctl("cluster status")?.contains(&format!(" of {} used", proto::text::format_size(usable)))
+    );
     Ok(())
 }
 
@@ -230,7 +232,7 @@ fn the_commands_and_the_webhook_follow_a_cluster_through_failures() -> Result<()
     cluster.start("m1")?;
     cluster.ctl("webhook remove")?;
     top.wait_for(&["NO UPDATES", "HEALTH_"])?;
-    status.wait_for(&["E1984", "cluster.status/1"])?;
+    status.wait_for(&["E1984", "cluster.status/2"])?;
     events.wait_for(&["E1984", "WebhookRemoved"])?;
 
     quit_top(top)?;

@@ -190,7 +190,7 @@ async fn use_keys_from_another_host(cluster: &Cluster) -> Result<()> {
     cluster.ctl("key generate")?;
     let client = client::Cluster::connect_with_config(cluster.path("ann/blockctl.toml")).await?;
     let volume = |name: &str| Volume::new(name).with_size(MIB);
-    assert!(client.create_volume(volume("records").with_encryption(true)).await?.is_encrypted);
+    assert!(client.create_volume(volume("records").with_encryption(true)).await?.encrypted);
 
     client.create_project(Project::new("clinic").with_quota(GIB)).await?;
     client.update_project(Project::new("clinic").with_required_encryption()).await?;
@@ -199,10 +199,13 @@ async fn use_keys_from_another_host(cluster: &Cluster) -> Result<()> {
     assert_eq!(plain.expect_err("it is required").refusal().map(|refusal| refusal.code), Some(2804));
     let clinic = client.list_projects().await?.remove(0);
     assert_eq!((&*clinic.name, clinic.volumes, clinic.provisioned), ("clinic", 1, MIB));
-    assert_eq!([&clinic.properties["quota"], &clinic.properties["encryption"]], ["1GiB", "required"]);
+    let sets = |owner: &client::v1::Definition, key, value| {
+        owner.properties.iter().any(|property| property.key == key && property.value == value)
+    };
+    assert!(sets(&clinic, "quota", "1GiB") && sets(&clinic, "encryption", "required"), "{clinic:?}");
     let classes = client.list_classes().await?;
-    assert!(classes.iter().any(|class| class.name == "gold" && class.properties["iops"] == "20000"));
-    let encrypted = client.list_volumes(None).await?.into_iter().filter(|volume| volume.is_encrypted);
+    assert!(classes.iter().any(|class| class.name == "gold" && sets(class, "iops", "20000")));
+    let encrypted = client.list_volumes(None).await?.into_iter().filter(|volume| volume.encrypted);
     let mut names = Vec::from_iter(encrypted.map(|volume| volume.name));
     names.sort();
     assert_eq!(names, ["clinic/scans", "records"]);

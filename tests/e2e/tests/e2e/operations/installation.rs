@@ -141,7 +141,7 @@ impl Hosts {
     fn wait_for(&self, through: u32, codes: &[&str], voters: &str) -> Result<()> {
         eventually(90, || {
             let status = self.ctl(through, "cluster status")?;
-            let found = status.strings("metad/voters", "name")?.join(" ");
+            let found = metads(&status, true)?.join(" ");
             ensure!(status.strings("checks", "code")? == codes && found == voters, "{status}");
             Ok(())
         })
@@ -280,7 +280,7 @@ fn voters_follow_the_hosts_and_a_removed_host_can_join_again() -> Result<()> {
     hosts.wait_for(1, &no_drives, "h1 h2 h3")?;
     hosts.join(4, "--zone c")?;
     hosts.wait_for(2, &no_drives, "h1 h3 h4")?;
-    assert_eq!(hosts.ctl(2, "cluster status")?.strings("metad/standbys", "name")?, ["h2"]);
+    assert_eq!(metads(&hosts.ctl(2, "cluster status")?, false)?, ["h2"]);
     hosts.join(5, "--zone c")?;
     hosts.wait_for(5, &no_drives, "h1 h2 h3 h4 h5")?;
 
@@ -291,10 +291,7 @@ fn voters_follow_the_hosts_and_a_removed_host_can_join_again() -> Result<()> {
     eventually(60, || hosts.ctl(3, "node remove h1"))?;
     eventually(60, || {
         let status = hosts.ctl(3, "cluster status")?;
-        ensure!(
-            status.list("metad/voters")?.len() == 3 && status.list("metad/standbys")?.len() == 1,
-            "{status}"
-        );
+        ensure!(metads(&status, true)?.len() == 3 && metads(&status, false)?.len() == 1, "{status}");
         Ok(())
     })?;
 
@@ -355,4 +352,14 @@ fn hosts_follow_a_name_to_its_new_address() -> Result<()> {
     hosts.wait_for(2, &[], "h1 h2 h3")?;
     std::net::TcpStream::connect((hosts.ip(9), 7420))?;
     hosts.check(1)
+}
+
+/// Returns the hosts of the voters, or those of the standbys.
+fn metads(status: &Value, are_voters: bool) -> Result<Vec<&str>> {
+    status
+        .list("metads")?
+        .iter()
+        .filter(|metad| metad["voter"] == are_voters)
+        .map(|metad| metad.string("name"))
+        .collect()
 }

@@ -34,17 +34,24 @@ impl Space {
     /// Queries a volume's space, and checks that the total of all replicas agrees with it.
     fn of(cluster: &Cluster, volume: &str) -> Result<Space> {
         let json = cluster.json(&format!("volume space {volume}"))?;
-        let used =
-            |json| Ok::<_, anyhow::Error>(extents(json, "used_bytes")? - extents(json, "to_free_bytes")?);
-        let mut space =
-            Space::new(extents(&json, "referenced_bytes")?, extents(&json, "exclusive_bytes")?, used(&json)?);
+        let used = |all, to_free| anyhow::Ok(extents(&json, all)? - extents(&json, to_free)?);
+        let mut space = Space::new(
+            extents(&json, "referenced_bytes")?,
+            extents(&json, "exclusive_bytes")?,
+            used("used_bytes", "to_free_bytes")?,
+        );
         for snapshot in json.list("snapshots")? {
             let [referenced, exclusive, frees] =
                 ["referenced_bytes", "exclusive_bytes", "frees_bytes"].map(|key| extents(snapshot, key));
-            space = space.snapshot(snapshot.string("name")?, referenced?, exclusive?, frees?);
+            space = space.snapshot(
+                &format!("{volume}@{}", snapshot.string("snapshot")?),
+                referenced?,
+                exclusive?,
+                frees?,
+            );
         }
-        assert_eq!(json["complete"], true, "{json}");
-        assert_eq!(used(&json["all_copies"])?, space.used * REPLICAS, "{json}");
+        assert_eq!(json["missing_replicas"], 0, "{json}");
+        assert_eq!(used("raw_used_bytes", "raw_to_free_bytes")?, space.used * REPLICAS, "{json}");
         Ok(space)
     }
 }
@@ -135,14 +142,14 @@ fn check_with_a_node_down(cluster: &Cluster, used: u64) -> Result<()> {
     let query = || cluster.command("--format json volume space v").outcome();
     let outcome = query()?;
     let json = outcome.json()?;
-    assert!(!outcome.status.success() && json["complete"] == false, "{outcome}");
+    assert!(!outcome.status.success(), "{outcome}");
     assert!(json.uint("missing_replicas")? > 0, "{json}");
 
     // Once n3 is marked down, metad asks the other nodes instead.
     cluster.wait_until_degraded("v", "n3")?;
     let json = query()?.json()?;
     assert_eq!(json.uint("missing_chunks")?, 0, "{json}");
-    assert_eq!((extents(&json, "used_bytes")?, extents(&json, "all_copies/used_bytes")?), (used, 2 * used));
+    assert_eq!((extents(&json, "used_bytes")?, extents(&json, "raw_used_bytes")?), (used, 2 * used));
     cluster.start("n3")?;
     cluster.wait("v", "healthy")
 }

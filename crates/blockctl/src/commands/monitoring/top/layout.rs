@@ -201,7 +201,11 @@ mod tests {
 
     /// Returns a cluster with 30 idle volumes, a busy one, and a snapshot whose request is stalled.
     fn state() -> State {
-        let summary = |name: String| VolumeSummary { name, state: "healthy".into(), ..Default::default() };
+        let summary = |name: String| VolumeSummary {
+            name,
+            state: api::v1::VolumeState::Healthy.into(),
+            ..Default::default()
+        };
         let names = (10..40).map(|number| format!("idle{number}")).chain(["x".repeat(64)]);
         let io = Some(IoRates { read_iops: 1234.0, p99_latency_seconds: 0.01, ..Default::default() });
         let volumes = vec![

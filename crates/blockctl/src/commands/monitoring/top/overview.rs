@@ -1,8 +1,8 @@
 //! The data of `top`, and its tables.
 
 use super::{Sort, View};
-use crate::commands::monitoring::df::{self, node_state};
-use crate::commands::monitoring::rates::{self, latency, mean_latency, per_second, percent, throughput};
+use crate::commands::monitoring::df::node_state;
+use crate::commands::monitoring::rates::{latency, mean_latency, per_second, percent, throughput};
 use crate::error::Result;
 use crate::output::{drive_id, list, text_if};
 use api::v1::{self, IoRates};
@@ -199,7 +199,7 @@ impl Overview {
         let array = |rows: Vec<(Row, Value)>| Value::from_iter(rows.into_iter().map(|(_, json)| json));
         json!({
             "time_ms": sample.time_ms, "health": status.health().as_str_name(),
-            "io": sample.io.as_ref().map(rates::to_json), "capacity": sample.capacity.as_ref().map(df::to_json),
+            "io": sample.io.as_ref().map(schema::json::of), "capacity": sample.capacity.as_ref().map(schema::json::of),
             "volumes": array(sorted(&self.volumes(), sort, volume_row, volume_json)),
             "nodes": array(sorted(&sample.nodes, sort, node_row, node_json)),
             "drives": array(sorted(&sample.drives, sort, drive_row, drive_json)),
@@ -217,7 +217,7 @@ fn sorted<T, V>(items: &[T], sort: Sort, row: impl Fn(&T) -> Row, value: impl Fn
 }
 
 fn volume_row(Volume { name, summary, sample }: &Volume) -> Row {
-    let state = summary.map_or("", |summary| &summary.state);
+    let state = &*summary.map(|summary| summary.state().to_string()).unwrap_or_default();
     let used = summary.and_then(|summary| summary.used);
     let before = [(*name).to_owned(), list(&sample.nodes), state.into()];
     let after = [
@@ -241,9 +241,9 @@ fn volume_row(Volume { name, summary, sample }: &Volume) -> Row {
 
 fn volume_json(Volume { name, summary, sample }: &Volume) -> Value {
     json!({
-        "name": name, "nodes": sample.nodes, "state": summary.map(|summary| &summary.state),
+        "name": name, "nodes": sample.nodes, "state": summary.map(|summary| summary.state().to_string()),
         "size_bytes": summary.map(|summary| summary.size), "used_bytes": summary.and_then(|summary| summary.used),
-        "io": sample.io.as_ref().map(rates::to_json), "in_flight": sample.in_flight,
+        "io": sample.io.as_ref().map(schema::json::of), "in_flight": sample.in_flight,
         "oldest_request_ms": sample.oldest_request_ms,
     })
 }
@@ -278,7 +278,7 @@ fn node_json(sample: &v1::NodeSample) -> Value {
     let [received, sent] = traffic(sample).map(|rate| sample.reporting.then_some(rate));
     json!({
         "name": node.name, "state": node_state(&node), "capacity_bytes": node.capacity, "used_bytes": node.used,
-        "io": sample.io.as_ref().map(rates::to_json), "received_bytes_per_second": received,
+        "io": sample.io.as_ref().map(schema::json::of), "received_bytes_per_second": received,
         "sent_bytes_per_second": sent, "cpu_cores": sample.reporting.then_some(sample.cpu_cores),
         "memory_bytes": sample.reporting.then_some(sample.memory_bytes),
     })
@@ -288,11 +288,11 @@ fn drive_row(sample: &v1::DriveSample) -> Row {
     let drive = sample.drive.clone().unwrap_or_default();
     let wear = sample.health.as_ref().and_then(|health| health.wear_ratio);
     let wear = wear.map(|wear| format!("{:.0}%", wear * 100.0)).unwrap_or_default();
-    let before = [drive_id(drive.id), drive.node_name.clone(), drive.state.clone()];
+    let before = [drive_id(drive.id), drive.node_name.clone(), drive.state().to_string()];
     let after = [percent(drive.used, drive.capacity), wear, drive.path.clone()];
     Row {
         cells: [&before[..], &io_cells(sample.io), &after].concat(),
-        needs_attention: !matches!(drive.state.as_str(), "up" | "draining"),
+        needs_attention: !matches!(drive.state(), v1::DriveState::Up | v1::DriveState::Draining),
         name: format!("{} {}", drive.node_name, drive.path),
         io: sample.io,
         oldest_request_ms: 0,
@@ -303,8 +303,8 @@ fn drive_row(sample: &v1::DriveSample) -> Row {
 fn drive_json(sample: &v1::DriveSample) -> Value {
     let drive = sample.drive.clone().unwrap_or_default();
     json!({
-        "id": drive_id(drive.id), "node": drive.node_name, "path": drive.path, "state": drive.state,
-        "capacity_bytes": drive.capacity, "used_bytes": drive.used, "io": sample.io.as_ref().map(rates::to_json),
+        "id": drive_id(drive.id), "node": drive.node_name, "path": drive.path, "state": drive.state().to_string(),
+        "capacity_bytes": drive.capacity, "used_bytes": drive.used, "io": sample.io.as_ref().map(schema::json::of),
         "wear_ratio": sample.health.as_ref().and_then(|health| health.wear_ratio),
     })
 }

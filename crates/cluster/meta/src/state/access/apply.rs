@@ -5,8 +5,7 @@ use super::{
     Access, AccessEvent, AccessOp, AccessRefusal, Applicant, Enrolled, EnrolledMetad, JoinToken, REVOKED_KEY,
     RotationStep, StoredAuthority, TokenHash, User, UserRole,
 };
-use crate::api::admin::AdminResponse;
-use crate::api::answer::Response;
+use crate::api::answer::{AdminResponse, Response};
 use crate::api::command::{Command, Op};
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::check_name;

@@ -1,8 +1,7 @@
 //! The volumes that users may open with NBD over TCP. The nodes enforce the grants.
 
 use super::{AccessEvent, AccessRefusal, User};
-use crate::api::admin::AdminResponse;
-use crate::api::answer::Response;
+use crate::api::answer::{AdminResponse, Response};
 use crate::api::command::Command;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::state::MetaState;
@@ -12,7 +11,7 @@ use proto::access::{AccessList, Grant, UserAccess};
 use proto::names::project_of;
 use std::collections::BTreeMap;
 use tenancy::roles::Role;
-use tenancy::roles::table::OPEN_WITHOUT_GRANT;
+use tenancy::roles::privileges::OPEN_WITHOUT_GRANT;
 
 impl MetaState {
     /// Sets whether the user's grant is read-only, or with `None` removes it. Returns an event if that is a change.

@@ -149,7 +149,7 @@ impl AccessRefusal {
     }
 
     /// Returns the message, the cause and the remedy.
-    pub(crate) fn text(&self) -> (String, &'static str, String) {
+    pub fn text(&self) -> (String, &'static str, String) {
         match self {
             AccessRefusal::Forbidden { caller, rights, action } => (
                 format!("{caller} ({}) may not {action}", rights.describe()),

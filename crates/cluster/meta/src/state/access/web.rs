@@ -1,7 +1,7 @@
 //! The tokens for the dashboard and the HTTP API, and the webhook. They are stored as one row.
 
 use super::{AccessEvent, AccessRefusal, TokenHash};
-use crate::api::admin::AdminResponse;
+use crate::api::answer::AdminResponse;
 use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::apply::Decision;

@@ -12,7 +12,7 @@
 //! - Lowering the copies never leaves a clone's inherited data with fewer copies than the clone has.
 //! - `min_in_force` never exceeds the class's `min_in_sync`, and rises only while every chunk meets it.
 
-use crate::api::admin::AdminResponse;
+use crate::api::answer::AdminResponse;
 use crate::api::refusal::AdminRefusal;
 use crate::api::validate::check_copies;
 use crate::state::MetaState;
@@ -66,7 +66,7 @@ impl MetaState {
     }
 
     /// Returns the branch's new number of copies if that is automatic and can be raised now.
-    pub(crate) fn raised_copies(&self, branch: BranchId) -> Option<u8> {
+    pub fn raised_copies(&self, branch: BranchId) -> Option<u8> {
         let row = self.branches.get(&branch)?;
         let may_change = row.class.awaits_nodes() && row.phase == Phase::Ready && !self.is_frozen(branch);
         may_change
@@ -75,7 +75,7 @@ impl MetaState {
     }
 
     /// Returns the most automatic copies that any placement can have.
-    pub(crate) fn automatic_copies(&self) -> u8 {
+    pub fn automatic_copies(&self) -> u8 {
         u8::try_from(self.storage_nodes().len()).unwrap_or(u8::MAX).clamp(1, COPIES_DEFAULT)
     }
 
@@ -86,7 +86,7 @@ impl MetaState {
     }
 
     /// Returns whether the drive is meant to receive replicas, even if it is down or full at present.
-    pub(crate) fn is_in_service(&self, drive: &Drive) -> bool {
+    pub fn is_in_service(&self, drive: &Drive) -> bool {
         let node_in_service = self.nodes.get(&drive.node).is_some_and(|node| !node.drain);
         node_in_service && !drive.retired && !drive.rolled_back && !drive.mounts.is_empty()
     }
@@ -105,7 +105,7 @@ impl MetaState {
     }
 
     /// Returns the lowest number of copies among the branches that this one reads from, if there are any.
-    pub(crate) fn inherited_copies(&self, branch: BranchId) -> Option<u8> {
+    pub fn inherited_copies(&self, branch: BranchId) -> Option<u8> {
         self.levels_below(branch).iter().map(|level| self.branches[&level.branch].class.copies).min()
     }
 

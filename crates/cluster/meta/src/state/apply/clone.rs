@@ -11,7 +11,7 @@
 //!
 //! See `docs/internals/consistency.md#clones`.
 
-use crate::api::admin::AdminResponse;
+use crate::api::answer::AdminResponse;
 use crate::api::command::{Op, Plan, SnapshotItem};
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::{check_copies, check_name, check_size};
@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 type Point = (BranchId, Generation);
 
 /// Returns the name of a hidden snapshot. It is not a valid user name, so it cannot collide with one.
-pub(crate) fn hidden_name(id: u128) -> String {
+pub fn hidden_name(id: u128) -> String {
     format!("~{id:032x}")
 }
 
@@ -133,7 +133,7 @@ impl MetaState {
     }
 
     /// Checks that the volume still points at branch `expected` and can be rolled back to `point` now.
-    pub(crate) fn check_rollback(
+    pub fn check_rollback(
         &self,
         volume: VolumeId,
         expected: BranchId,

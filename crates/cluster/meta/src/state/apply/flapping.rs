@@ -19,7 +19,7 @@ const HOLD_DOWN_BASE: Span = Span::secs(5);
 const HOLD_DOWN_MAX: Span = Span::secs(60);
 
 /// Returns how long a node must be continuously reachable before it is marked up.
-pub(crate) fn hold_down(flap_count: u8) -> Span {
+pub fn hold_down(flap_count: u8) -> Span {
     match flap_count.checked_sub(FREE_FLAPS + 1) {
         None => Span(0),
         Some(n) => Span((HOLD_DOWN_BASE.0 << n.min(8)).min(HOLD_DOWN_MAX.0)),
@@ -40,7 +40,7 @@ impl MetaState {
     }
     /// Returns when the `down_out` interval starts for a node or drive that went down at `since`. Both
     /// are uptimes.
-    pub(crate) fn down_out_start(&self, since: u64) -> u64 {
+    pub fn down_out_start(&self, since: u64) -> u64 {
         since.max(self.header.mass_failure_ended_uptime_ms)
     }
 

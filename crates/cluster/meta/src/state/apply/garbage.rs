@@ -42,7 +42,7 @@ impl MetaState {
     }
 
     /// Returns the drives that have replicas to erase.
-    pub(crate) fn garbage_drives(&self) -> BTreeSet<DriveId> {
+    pub fn garbage_drives(&self) -> BTreeSet<DriveId> {
         let mut drives = BTreeSet::new();
         let mut from = (DriveId(0), BranchId(0), 0);
         while let Some((key, _)) = self.garbage.range(from..).next() {
@@ -75,19 +75,20 @@ impl MetaState {
     }
 
     /// Returns whether this metadata placed the replica and no configuration contains it any more.
-    pub(crate) fn is_orphan(&self, drive: DriveId, r: &StoredReplica) -> bool {
+    pub fn is_orphan(&self, drive: DriveId, r: &StoredReplica) -> bool {
         // It is not yet known which replicas a frozen branch needs.
         self.was_placed(r) && !self.is_member(drive, r) && !self.is_frozen(r.branch)
     }
 
-    pub(crate) fn is_member(&self, drive: DriveId, r: &StoredReplica) -> bool {
+    /// Returns whether the replica on `drive` is a member of its chunk's configuration.
+    pub fn is_member(&self, drive: DriveId, r: &StoredReplica) -> bool {
         self.configuration(r.branch, r.chunk).is_some_and(|c| {
             c.members.iter().any(|m| m.location.drive == drive && m.location.incarnation == r.incarnation)
         })
     }
 
     /// Returns whether the replica's incarnation was allocated in this metadata's own history.
-    pub(crate) fn was_placed(&self, r: &StoredReplica) -> bool {
+    pub fn was_placed(&self, r: &StoredReplica) -> bool {
         let given = r.incarnation.0 != 0 && r.incarnation.0 <= self.header.last_incarnation;
         given && !self.is_lost_incarnation(r.incarnation)
     }

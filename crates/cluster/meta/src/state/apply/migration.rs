@@ -13,7 +13,7 @@
 //!
 //! See `docs/internals/consistency.md#live-migration`.
 
-use crate::api::admin::AdminResponse;
+use crate::api::answer::AdminResponse;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::state::MetaState;
 use crate::state::event::EventKind;

@@ -10,8 +10,8 @@
 
 mod branch_tree;
 mod class;
-pub(crate) mod clone;
-pub(crate) mod flapping;
+pub mod clone;
+pub mod flapping;
 pub(super) mod garbage;
 mod jobs;
 mod migration;
@@ -23,10 +23,9 @@ mod seal;
 mod session;
 mod snapshot;
 mod trash;
-pub(crate) mod volume;
+pub mod volume;
 
-use crate::api::admin::AdminResponse;
-use crate::api::answer::Response;
+use crate::api::answer::{AdminResponse, Response};
 use crate::api::command::Op;
 use crate::api::refusal::AdminRefusal;
 use crate::state::MetaState;

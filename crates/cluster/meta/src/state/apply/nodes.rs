@@ -4,8 +4,7 @@
 //! no effect if the counter has moved on, so a delayed command cannot undo a newer one. These handlers return
 //! whether they changed anything.
 
-use crate::api::admin::AdminResponse;
-use crate::api::answer::Response;
+use crate::api::answer::{AdminResponse, Response};
 use crate::api::command::Op;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::check_name;

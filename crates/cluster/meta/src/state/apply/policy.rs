@@ -11,7 +11,7 @@
 //! `manual_only`. Attaching a policy or taking a manual snapshot is refused if it would break that
 //! reservation. A scheduled run therefore never fails because of a quota.
 
-use crate::api::admin::AdminResponse;
+use crate::api::answer::AdminResponse;
 use crate::api::command::{Op, SnapshotItem};
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::check_name;
@@ -39,7 +39,7 @@ const NAMES_SHOWN_MAX: usize = 10;
 
 impl PolicyBinding {
     /// Returns whether a slot is still to be run when the wall clock shows `wall_ms`.
-    pub(crate) fn may_run(&self, slot_ms: u64, wall_ms: u64) -> bool {
+    pub fn may_run(&self, slot_ms: u64, wall_ms: u64) -> bool {
         slot_ms > self.last_slot_ms || (slot_ms <= wall_ms && is_in_future(self.last_slot_ms, wall_ms))
     }
 }
@@ -161,7 +161,7 @@ impl MetaState {
     }
 
     /// Refuses a manual snapshot that would exceed the volume's quota.
-    pub(crate) fn check_quota(&self, volume: VolumeId) -> Result<(), AdminRefusal> {
+    pub fn check_quota(&self, volume: VolumeId) -> Result<(), AdminRefusal> {
         self.check_snapshot_limit(volume, None)?;
         let Some(quota) = self.quotas.get(&volume) else { return Ok(()) };
         let manual = self.snapshots_of(volume).filter(|(_, s)| self.is_manual(s)).count() as u64;
@@ -309,7 +309,12 @@ impl MetaState {
     pub fn policy_named(&self, name: &str) -> Option<(PolicyId, &Policy)> {
         self.policies.iter().find(|(_, p)| p.name == name).map(|(id, p)| (*id, p))
     }
-    pub(crate) fn find_policy(&self, name: &str) -> Result<PolicyId, AdminRefusal> {
+    /// Looks up a snapshot policy by name.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is none.
+    pub fn find_policy(&self, name: &str) -> Result<PolicyId, AdminRefusal> {
         let not_found = || AdminRefusal::NotFound { noun: ObjectKind::Policy, name: name.to_owned() };
         self.policy_named(name).map(|(id, _)| id).ok_or_else(not_found)
     }
@@ -357,7 +362,7 @@ pub fn check_policy(
 }
 
 /// Returns a name such as `policy-20261122-0304`. It depends on the slot, not on when the run happens.
-pub(crate) fn scheduled_snapshot_name(policy: &str, slot_ms: u64) -> String {
+pub fn scheduled_snapshot_name(policy: &str, slot_ms: u64) -> String {
     let m = Moment::from_unix_ms(slot_ms);
     format!("{policy}-{:04}{:02}{:02}-{:02}{:02}", m.year, m.month, m.day, m.hour, m.minute)
 }

@@ -54,7 +54,8 @@ impl MetaState {
         })
     }
 
-    pub(crate) fn current_views(&self, branch: BranchId) -> MetaResponse {
+    /// Returns the response to a node that asks for the branch's views.
+    pub fn current_views(&self, branch: BranchId) -> MetaResponse {
         let (Some(row), Some(views)) = (self.branches.get(&branch), self.views(branch)) else {
             return MetaResponse::Refused(MetaRefusal::NoSuchVolume);
         };
@@ -62,7 +63,7 @@ impl MetaState {
     }
 
     /// Returns whether a volume, live or in the trash, points at the branch.
-    pub(crate) fn is_named(&self, branch: BranchId) -> bool {
+    pub fn is_named(&self, branch: BranchId) -> bool {
         let volume = self.branches.get(&branch).and_then(|b| self.any_volume(b.volume));
         volume.is_some_and(|v| v.branch == branch)
     }
@@ -190,7 +191,7 @@ impl MetaState {
     }
 
     /// Returns whether a list is pending and `index` is recent enough to acknowledge it.
-    pub(crate) fn acks_pending_list(&self, drive: DriveId, branch: BranchId, index: CommitIndex) -> bool {
+    pub fn acks_pending_list(&self, drive: DriveId, branch: BranchId, index: CommitIndex) -> bool {
         self.pending_lists.get(&(drive, branch)).is_some_and(|pending| *pending <= index)
     }
 

@@ -8,7 +8,7 @@
 //! A session can therefore act on any seal notification, however late it arrives, and every command here is
 //! idempotent.
 
-use crate::api::admin::AdminResponse;
+use crate::api::answer::AdminResponse;
 use crate::api::command::SnapshotItem;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::{check_labels, check_name};
@@ -116,7 +116,7 @@ impl MetaState {
     }
 
     /// Checks that the volume can start a seal for this snapshot now.
-    pub(crate) fn check_item(&self, item: &SnapshotItem) -> Result<(), AdminRefusal> {
+    pub fn check_item(&self, item: &SnapshotItem) -> Result<(), AdminRefusal> {
         let volume = self.live_volume(item.volume)?;
         let name = || volume.name.clone();
         if volume.branch != item.branch {

@@ -87,7 +87,7 @@ impl MetaState {
 
     /// Returns the refusal for a reference that does not resolve. After a restore, the branch may exist on
     /// drives without being known yet.
-    pub(crate) fn unresolved(&self, volume: &VolumeRef) -> MetaRefusal {
+    pub fn unresolved(&self, volume: &VolumeRef) -> MetaRefusal {
         match volume {
             VolumeRef::Branch(b) if self.is_withheld(*b) => MetaRefusal::Frozen,
             _ => MetaRefusal::NoSuchVolume,
@@ -279,7 +279,7 @@ impl MetaState {
     }
 
     /// Returns everything that a session needs to open the branch.
-    pub(crate) fn attached(&self, branch: BranchId, clean: bool) -> Option<Attached> {
+    pub fn attached(&self, branch: BranchId, clean: bool) -> Option<Attached> {
         let row = self.branches.get(&branch)?;
         Some(Attached {
             volume: row.volume,
@@ -366,7 +366,7 @@ impl MetaState {
     }
 
     /// Returns the current configurations of those of the given chunks that exist.
-    pub(crate) fn current_configurations(
+    pub fn current_configurations(
         &self,
         branch: BranchId,
         chunks: impl IntoIterator<Item = ChunkIndex>,

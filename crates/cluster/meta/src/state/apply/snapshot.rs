@@ -4,7 +4,7 @@
 //! Deleting a snapshot removes its row and queues new retention lists (`retention.rs`). The drives free the
 //! space later; the command never waits for them.
 
-use crate::api::admin::AdminResponse;
+use crate::api::answer::AdminResponse;
 use crate::api::command::Op;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::{check_labels, check_name};
@@ -215,7 +215,7 @@ impl MetaState {
     ///
     /// A volume that was rolled back to its own snapshot is not listed. Its parent link retains the
     /// generation, so the snapshot may be deleted.
-    pub(crate) fn clones_of(&self, key: SnapshotKey) -> Vec<String> {
+    pub fn clones_of(&self, key: SnapshotKey) -> Vec<String> {
         let own = self.branches.get(&key.0).map(|b| b.volume);
         let forks = self.index.forks.get(&key).into_iter().flatten();
         let others = forks.filter(|b| self.branches.get(b).map(|b| b.volume) != own);
@@ -254,7 +254,7 @@ impl MetaState {
     }
 
     /// Returns `volume@snapshot`, or only the volume's name if the generation has no visible snapshot.
-    pub(crate) fn point_name(&self, branch: BranchId, generation: Generation) -> String {
+    pub fn point_name(&self, branch: BranchId, generation: Generation) -> String {
         match self.snapshots.get(&(branch, generation)) {
             Some(s) if !s.hidden => self.snapshot_name(branch, generation),
             _ => self.branch_name(branch),
@@ -262,7 +262,7 @@ impl MetaState {
     }
 
     /// Returns the geometry and the chain of levels that a node needs to read a snapshot.
-    pub(crate) fn find_snapshot(&self, volume: &str, snapshot: &str) -> MetaResponse {
+    pub fn find_snapshot(&self, volume: &str, snapshot: &str) -> MetaResponse {
         let Some((id, _)) = self.volume_named(volume) else {
             return MetaResponse::Refused(MetaRefusal::NoSuchVolume);
         };

@@ -7,10 +7,9 @@
 //! The leader purges the volume when its retention expires (`leader/trash.rs`), and an administrator can do
 //! so earlier. A volume with clones is never purged. Neither deleting nor purging waits for any node.
 
-use crate::api::admin::AdminResponse;
+use crate::api::answer::AdminResponse;
 use crate::api::command::Op;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
-use crate::api::view::TrashView;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
@@ -18,6 +17,7 @@ use crate::state::event::EventKind;
 use crate::state::model::{JobState, Trashed, Volume};
 use crate::state::rows::Key;
 use proto::{BranchId, VolumeId};
+use schema::v1;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl MetaState {
@@ -141,12 +141,12 @@ impl MetaState {
     }
 
     /// Looks up a volume, whether it is live or in the trash.
-    pub(crate) fn any_volume(&self, id: VolumeId) -> Option<&Volume> {
+    pub fn any_volume(&self, id: VolumeId) -> Option<&Volume> {
         self.volumes.get(&id).or_else(|| self.trash.get(&id).map(|t| &t.volume))
     }
 
     /// Returns whether a volume that is not in the trash points at the branch.
-    pub(crate) fn is_live(&self, branch: BranchId) -> bool {
+    pub fn is_live(&self, branch: BranchId) -> bool {
         let volume = self.branches.get(&branch).and_then(|b| self.volumes.get(&b.volume));
         volume.is_some_and(|v| v.branch == branch)
     }
@@ -158,7 +158,7 @@ impl MetaState {
 
     /// Looks up a volume in the trash by name or by ID (`v12`). Among volumes with the same name, the most
     /// recently deleted one is chosen. `@v12` always denotes an ID.
-    pub(crate) fn find_trashed(&self, word: &str) -> Result<VolumeId, AdminRefusal> {
+    pub fn find_trashed(&self, word: &str) -> Result<VolumeId, AdminRefusal> {
         let of_id = |id: &str| self.trash.keys().copied().find(|v| v.to_string() == id);
         if let Some(id) = word.strip_prefix('@') {
             return of_id(id).ok_or_else(|| not_trashed(word.to_owned()));
@@ -175,12 +175,12 @@ impl MetaState {
     }
 
     /// Lists the trash, most recently deleted first.
-    pub(crate) fn trash_views(&self) -> Vec<TrashView> {
+    pub fn trash_views(&self) -> Vec<v1::TrashedVolume> {
         let view = |(id, t): (&VolumeId, &Trashed)| {
             let row = &self.branches[&t.volume.branch];
             let snapshots = self.snapshots_of(*id).count();
-            TrashView {
-                volume: *id,
+            v1::TrashedVolume {
+                id: id.0,
                 name: t.volume.name.clone(),
                 size: row.geometry.size,
                 snapshots: u32::try_from(snapshots).unwrap_or(u32::MAX),
@@ -189,8 +189,8 @@ impl MetaState {
                 clones: self.clones_of_volume(*id),
             }
         };
-        let mut all: Vec<TrashView> = self.trash.iter().map(view).collect();
-        all.sort_by_key(|t| std::cmp::Reverse(self.trash[&t.volume].trashed_index));
+        let mut all: Vec<v1::TrashedVolume> = self.trash.iter().map(view).collect();
+        all.sort_by_key(|t| std::cmp::Reverse(self.trash[&VolumeId(t.id)].trashed_index));
         all
     }
 }

@@ -3,19 +3,18 @@
 //! This module also has the helpers that all handlers use to modify a branch (`set_chunks`, `set_session`,
 //! `set_assigned`). They keep the branch's row, its chunk pages, the index and the change log consistent.
 
-use crate::api::admin::AdminResponse;
+use crate::api::answer::AdminResponse;
 use crate::api::command::{Op, Plan};
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::{check_chunk_shift, check_copies, check_size};
-use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
 use crate::state::chunks::{Chunks, PAGE_CHUNKS};
 use crate::state::event::EventKind;
-use crate::state::index;
 use crate::state::layouts::LayoutRuns;
 use crate::state::model::{Branch, Class, JobState, Phase, Session, Volume};
 use crate::state::rows::{Key, page_of};
+use crate::state::{MetaState, index};
 use arrayvec::ArrayVec;
 use proto::control::{ChangeCause, SessionKind};
 use proto::limits::MEMBERS_MAX;
@@ -26,10 +25,10 @@ use proto::{
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of maintenance sessions assigned to one node.
-pub(crate) const ASSIGNED_MAX: usize = 16;
+pub const ASSIGNED_MAX: usize = 16;
 /// The higher limit for a session that an administrator is waiting for. Without it, a new volume would wait
 /// behind the resyncs of all others after a node has returned.
-pub(crate) const ASSIGNED_MAX_AWAITED: usize = 2 * ASSIGNED_MAX;
+pub const ASSIGNED_MAX_AWAITED: usize = 2 * ASSIGNED_MAX;
 
 impl MetaState {
     pub(crate) fn dispatch_volume(&mut self, at: u64, op: &Op) -> Decision {
@@ -220,7 +219,7 @@ impl MetaState {
     }
 
     /// Checks that the volume can be deleted now, and returns its branch.
-    pub(crate) fn check_delete(
+    pub fn check_delete(
         &self,
         at: u64,
         id: VolumeId,
@@ -450,7 +449,7 @@ impl MetaState {
     }
 
     /// Returns a name for the branch in messages: its volume's name, qualified if it is not the live branch.
-    pub(crate) fn branch_name(&self, branch: BranchId) -> String {
+    pub fn branch_name(&self, branch: BranchId) -> String {
         let Some(v) = self.branches.get(&branch).and_then(|b| self.any_volume(b.volume)) else {
             return branch.to_string();
         };

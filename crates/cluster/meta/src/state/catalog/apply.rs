@@ -7,7 +7,7 @@ use super::{
     CatalogEvent, CatalogOp, CatalogRefusal, Config, Contents, Definition, Edits, Entry, Expiry, Owner,
     Properties, Property, Resolved, Value, WriteMode,
 };
-use crate::api::admin::AdminResponse;
+use crate::api::answer::AdminResponse;
 use crate::api::command::{Op, Plan};
 use crate::api::refusal::AdminRefusal;
 use crate::api::validate::{check_labels, check_name};

@@ -13,7 +13,7 @@ pub(super) const ON: &str = "on";
 pub(super) const REQUIRED: &str = "required";
 
 /// Returns whether a class or project with these properties requires encryption.
-pub(crate) fn is_required(properties: &Properties) -> bool {
+pub fn is_required(properties: &Properties) -> bool {
     properties.get(&Property::Encryption).and_then(Value::name) == Some(REQUIRED)
 }
 

@@ -13,14 +13,14 @@
 //! - A volume's project may be missing after a recovery from the drives. It then has no quotas or defaults.
 
 mod apply;
-pub(crate) mod encryption;
+pub mod encryption;
 pub mod property;
 mod quota;
 mod resolve;
 mod text;
 
 pub use property::{Edits, Properties, Property, Value};
-pub use resolve::{DefinitionView, PropertyView, Source};
+pub use resolve::Source;
 pub use text::{CatalogEvent, CatalogRefusal};
 
 use crate::api::command::Plan;
@@ -81,7 +81,7 @@ pub struct Entry {
 
 /// The catalog's part of the replicated state.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Catalog {
+pub struct Catalog {
     pub(crate) definitions: Definitions,
     pub(crate) entries: BTreeMap<VolumeId, Entry>,
 }

@@ -279,7 +279,7 @@ pub fn parse<'a>(
 }
 
 /// Formats changes as `key=value` words.
-pub(crate) fn describe(edits: &Edits) -> Vec<String> {
+pub fn describe(edits: &Edits) -> Vec<String> {
     let value = |property: &Property, value: &Option<Value>| {
         value.as_ref().map_or("inherit".into(), |v| property.format(v))
     };

@@ -28,7 +28,7 @@ pub(super) struct Demand<'a> {
 
 impl MetaState {
     /// Checks the form of a volume's name, which is `VOLUME` or `PROJECT/VOLUME`.
-    pub(crate) fn check_volume_name(&self, name: &str) -> Result<(), AdminRefusal> {
+    pub fn check_volume_name(&self, name: &str) -> Result<(), AdminRefusal> {
         let Some((project, volume)) =
             name.split_once('/').filter(|_| self.level() >= FeatureLevel::PROVISIONING)
         else {
@@ -43,7 +43,7 @@ impl MetaState {
     }
 
     /// Checks that a volume may get this name, which requires its project to exist.
-    pub(crate) fn check_new_name(&self, name: &str) -> Result<(), AdminRefusal> {
+    pub fn check_new_name(&self, name: &str) -> Result<(), AdminRefusal> {
         self.check_volume_name(name)?;
         match project_of(name).filter(|project| self.project(project).is_none()) {
             Some(project) => {

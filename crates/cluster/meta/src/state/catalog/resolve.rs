@@ -16,6 +16,7 @@ use proto::VolumeId;
 use proto::names::project_of;
 use proto::qos::Limits;
 use proto::text::format_date;
+use schema::v1;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,34 +44,6 @@ impl fmt::Display for Source {
             Source::Project(name) => write!(f, "project {name}"),
         }
     }
-}
-
-/// One property of a volume, for display.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct PropertyView {
-    /// The property's name.
-    pub key: String,
-    /// Its formatted value.
-    pub value: String,
-    /// The origin of the value.
-    pub source: Source,
-}
-
-/// A project or a class, for display.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct DefinitionView {
-    /// Whether it is a project or a class.
-    pub owner: Owner,
-    /// Its name.
-    pub name: String,
-    /// The keys and formatted values of the properties that it sets.
-    pub properties: Vec<(String, String)>,
-    /// Whether it is a preset class that has not been changed.
-    pub preset: bool,
-    /// The number of its volumes, without those in the trash.
-    pub volumes: u64,
-    /// The sum of their sizes in bytes.
-    pub provisioned: u64,
 }
 
 /// The objects from which one volume gets its properties.
@@ -122,7 +95,7 @@ impl MetaState {
     }
 
     /// Returns the properties of a class, which may be a preset.
-    pub(crate) fn class_named(&self, name: &str) -> Option<Cow<'_, Properties>> {
+    pub fn class_named(&self, name: &str) -> Option<Cow<'_, Properties>> {
         let stored = self.catalog.definitions.classes.get(name).map(|class| Cow::Borrowed(&class.properties));
         stored.or_else(|| property::preset(name).map(Cow::Owned))
     }
@@ -170,7 +143,7 @@ impl MetaState {
     }
 
     /// Returns the volumes outside the trash that expire, each with its deadline in uptime.
-    pub(crate) fn expiries(&self) -> impl Iterator<Item = (VolumeId, u64)> + '_ {
+    pub fn expiries(&self) -> impl Iterator<Item = (VolumeId, u64)> + '_ {
         let all = self
             .catalog
             .entries
@@ -201,7 +174,8 @@ impl MetaState {
         self.index.volume_names.range(format!("{project}/")..format!("{project}0")).map(|(_, volume)| *volume)
     }
 
-    pub(crate) fn size_of(&self, volume: VolumeId) -> u64 {
+    /// Returns the volume's size in bytes.
+    pub fn size_of(&self, volume: VolumeId) -> u64 {
         self.any_volume(volume).map_or(0, |row| self.branches[&row.branch].geometry.size)
     }
 
@@ -210,7 +184,7 @@ impl MetaState {
     ///
     /// Within a project, a clone without a class of its own is configured like its source. Any clone there keeps the
     /// source's own limits, so that choosing a class does not lift them.
-    pub(crate) fn resolve_new(
+    pub fn resolve_new(
         &self,
         name: &str,
         config: &Config,
@@ -319,7 +293,7 @@ impl MetaState {
     }
 
     /// Describes the properties of a volume that is not in the trash.
-    pub(crate) fn property_views(&self, volume: VolumeId) -> Vec<PropertyView> {
+    pub fn property_views(&self, volume: VolumeId) -> Vec<v1::PropertyValue> {
         let (layers, entry) =
             (self.layers_of(volume), self.catalog_entry(volume).cloned().unwrap_or_default());
         let class = self.branches[&self.volumes[&volume].branch].class;
@@ -354,7 +328,7 @@ impl MetaState {
                 _ if is_default || value == Value::None => Source::Default,
                 _ => Source::Local,
             };
-            PropertyView { key: property.key().into(), value: text, source }
+            v1::PropertyValue { key: property.key().into(), value: text, source: source.to_string() }
         });
         let expiry = entry.expiry.map(|at| format_date(self.header.clock.date_of(at.uptime_ms, at.wall_ms)));
         let source =
@@ -365,21 +339,27 @@ impl MetaState {
             .filter(|p| !p.is_initial() && p.applies_to(Owner::Class))
             .map(|property| {
                 let (value, source) = layers.get(property).unwrap_or((&Value::None, Source::Default));
-                PropertyView { key: property.key().into(), value: property.format(value), source }
+                v1::PropertyValue {
+                    key: property.key().into(),
+                    value: property.format(value),
+                    source: source.to_string(),
+                }
             });
-        initial.chain([PropertyView { key: "expires".into(), value, source }]).chain(current).collect()
+        initial
+            .chain([v1::PropertyValue { key: "expires".into(), value, source: source.to_string() }])
+            .chain(current)
+            .collect()
     }
 
     /// Lists the projects or the classes by name.
-    pub(crate) fn definition_views(&self, owner: Owner) -> Vec<DefinitionView> {
+    pub fn definition_views(&self, owner: Owner) -> Vec<v1::Definition> {
         let view = |name: &str, properties: &Properties, volumes: &mut dyn Iterator<Item = VolumeId>| {
             let sizes: Vec<u64> = volumes.map(|volume| self.size_of(volume)).collect();
-            DefinitionView {
-                owner,
+            v1::Definition {
                 name: name.into(),
                 properties: properties
                     .iter()
-                    .map(|(key, value)| (key.to_string(), key.format(value)))
+                    .map(|(key, value)| v1::Setting { key: key.to_string(), value: key.format(value) })
                     .collect(),
                 preset: owner == Owner::Class && !self.catalog.definitions.classes.contains_key(name),
                 volumes: sizes.len() as u64,

@@ -142,7 +142,7 @@ impl CatalogRefusal {
 
     /// Returns the message, the cause and the remedy.
     #[expect(clippy::too_many_lines, reason = "one arm per refusal")]
-    pub(crate) fn text(&self) -> (String, String, String) {
+    pub fn text(&self) -> (String, String, String) {
         match self {
             CatalogRefusal::UnknownProperty { owner, key } => {
                 let keys = Property::ALL

@@ -14,10 +14,9 @@ mod text;
 
 pub use text::{KeyEvent, KeyRefusal};
 
-use crate::api::admin::AdminResponse;
+use crate::api::answer::AdminResponse;
 use crate::api::counted;
 use crate::api::refusal_text::abbreviate;
-use crate::api::view::{Health, HealthCheck};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::event::EventKind;
@@ -25,12 +24,13 @@ use crate::state::rows::Key;
 use proto::health_codes;
 use proto::keys::{BranchKeys, DataKeyId, WrappedKey};
 use proto::{BranchId, VolumeId};
+use schema::v1::{self, Health, HealthCheck};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The keys' part of the replicated state.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Keys {
+pub struct Keys {
     pub(super) wrapped: BTreeMap<DataKeyId, WrappedKey>,
     branches: BranchKeys,
     /// The inverse of `branches`.
@@ -63,17 +63,6 @@ pub enum KeyOp {
     Erase(DataKeyId),
 }
 
-/// A data key, for display.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct KeyView {
-    /// The key's ID.
-    pub id: DataKeyId,
-    /// The name of its wrapping key, or `None` if the key is missing.
-    pub wrapping_key: Option<String>,
-    /// The volumes that need it.
-    pub needed_by: Vec<String>,
-}
-
 impl MetaState {
     /// Returns all stored keys.
     pub fn wrapped_keys(&self) -> &BTreeMap<DataKeyId, WrappedKey> {
@@ -91,7 +80,7 @@ impl MetaState {
     }
 
     /// Returns whether the volume is encrypted, and still reads blocks from an unencrypted parent.
-    pub(crate) fn inherits_plaintext(&self, volume: VolumeId) -> bool {
+    pub fn inherits_plaintext(&self, volume: VolumeId) -> bool {
         let branch =
             self.any_volume(volume).map(|row| row.branch).filter(|branch| self.key_of(*branch).is_some());
         branch.is_some_and(|branch| {
@@ -100,7 +89,7 @@ impl MetaState {
     }
 
     /// Returns the keys that reading the branch takes, or `None` if it takes none.
-    pub(crate) fn keys_to_read(&self, branch: BranchId) -> Option<BranchKeys> {
+    pub fn keys_to_read(&self, branch: BranchId) -> Option<BranchKeys> {
         let own = self.key_of(branch)?;
         let parents = self.levels_below(branch).into_iter();
         let parents = parents.filter_map(|level| Some((level.branch, self.key_of(level.branch)?)));
@@ -145,7 +134,7 @@ impl MetaState {
     }
 
     /// Names the volumes that need a key: its owner, and the clones that inherit blocks from the owner.
-    fn needing(&self, key: DataKeyId) -> Vec<String> {
+    pub fn needing(&self, key: DataKeyId) -> Vec<String> {
         let mut branches = Vec::from_iter(self.keys.users(key));
         let mut names =
             BTreeSet::from_iter(self.found_users(key).map(|branch| format!("{branch} (not adopted)")));
@@ -160,29 +149,25 @@ impl MetaState {
     }
 
     /// Lists the stored keys and the missing ones, by ID.
-    pub fn key_views(&self) -> Vec<KeyView> {
+    pub fn key_views(&self) -> Vec<v1::DataKey> {
         let ids: BTreeSet<_> = self.keys.wrapped.keys().chain(self.keys.branches.values()).collect();
-        let view = |&id| KeyView {
-            id,
-            wrapping_key: self.keys.wrapped.get(&id).map(|key| key.wrapping_key.clone()),
+        let view = |&id: &DataKeyId| v1::DataKey {
+            id: id.to_string(),
+            wrapping_key: self.keys.wrapped.get(&id).map(|key| key.wrapping_key.clone()).unwrap_or_default(),
             needed_by: self.needing(id),
         };
         ids.into_iter().map(view).collect()
     }
 
     /// Returns the health check for volumes whose key is missing.
-    pub(crate) fn missing_keys_check(&self) -> Option<HealthCheck> {
+    pub fn missing_keys_check(&self) -> Option<HealthCheck> {
         let missing = self.keys.branches.values().filter(|key| !self.keys.wrapped.contains_key(key));
         let names: BTreeSet<String> = missing.flat_map(|key| self.needing(*key)).collect();
         let names = Vec::from_iter(names);
         (!names.is_empty()).then(|| HealthCheck {
-            health: Health::Err,
+            health: Health::Err.into(),
             code: health_codes::KEY_MISSING.into(),
-            message: format!(
-                "A key is missing for {}: {}",
-                counted(names.len(), "volume"),
-                abbreviate(&names)
-            ),
+            text: format!("A key is missing for {}: {}", counted(names.len(), "volume"), abbreviate(&names)),
             since_ms: self.recovery.as_ref().map(|recovery| recovery.restored_ms),
             action: "they cannot be attached until you run blockctl key import with an export of their keys"
                 .into(),

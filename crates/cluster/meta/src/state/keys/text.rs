@@ -81,7 +81,7 @@ impl KeyRefusal {
     }
 
     /// Returns the message, the cause and the remedy.
-    pub(crate) fn text(&self) -> [String; 3] {
+    pub fn text(&self) -> [String; 3] {
         const CONVERT: &str = "clone it with --encrypt, flatten the clone, and delete the original";
         match self {
             KeyRefusal::KeyNeeded => {

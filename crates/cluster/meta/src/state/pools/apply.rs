@@ -1,7 +1,7 @@
 //! The handlers of [`PoolOp`], and the calls through which other commands keep the rows consistent.
 
 use super::{DEFAULT_POOL, DriveRow, Placement, PoolEvent, PoolOp, PoolRefusal, Registration, VolumeRow};
-use crate::api::admin::AdminResponse;
+use crate::api::answer::AdminResponse;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::check_name;
 use crate::state::MetaState;
@@ -41,7 +41,7 @@ impl MetaState {
     }
 
     /// Checks an assignment of drives or a move. The leader does so too, before it examines the capacity.
-    pub(crate) fn check_pool_op(&self, op: &PoolOp) -> Result<(), AdminRefusal> {
+    pub fn check_pool_op(&self, op: &PoolOp) -> Result<(), AdminRefusal> {
         if let PoolOp::Move { volume, to } = op {
             return self.check_move(*volume, to);
         }

@@ -12,7 +12,7 @@
 //! - A volume has a previous placement only while its move runs, and a drive is being cleared only while that job runs.
 
 mod apply;
-pub(crate) mod rules;
+pub mod rules;
 mod text;
 
 pub use text::{PoolEvent, PoolRefusal};
@@ -157,7 +157,7 @@ pub struct VolumeRow {
 
 /// The rows of this module.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Pools {
+pub struct Pools {
     pub(super) names: BTreeSet<String>,
     pub(super) drives: BTreeMap<DriveId, DriveRow>,
     pub(super) volumes: BTreeMap<VolumeId, VolumeRow>,
@@ -215,32 +215,4 @@ pub enum PoolRequest {
         zones: Option<BTreeSet<String>>,
         used: Option<u64>,
     },
-}
-
-/// The status of a pool.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct PoolView {
-    /// The pool's unique name.
-    pub name: String,
-    /// Its drives.
-    pub drives: Vec<DriveId>,
-    /// The known media types of those drives.
-    pub media: BTreeSet<Media>,
-    /// The number of its volumes, excluding the trash.
-    pub volumes: u32,
-    /// The sum of their sizes in bytes.
-    pub provisioned: u64,
-}
-
-/// The placement of a volume, and how far its replicas follow it.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct PlacementView {
-    /// Where the replicas belong.
-    pub placement: Placement,
-    /// The number of replicas that are elsewhere.
-    pub misplaced: u64,
-    /// The volume's running move.
-    pub job: Option<proto::JobId>,
-    /// The other pools that hold data which the volume inherits from its parents.
-    pub inherited_pools: BTreeSet<String>,
 }

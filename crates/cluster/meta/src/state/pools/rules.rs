@@ -1,15 +1,16 @@
 //! Queries: which drives a placement allows, and which replicas violate theirs.
 
-use super::{DEFAULT_POOL, FailureDomain, Media, Placement, PlacementView, PoolRefusal, PoolView};
+use super::{DEFAULT_POOL, FailureDomain, Media, Placement, PoolRefusal};
 use crate::api::command::Plan;
 use crate::api::refusal::AdminRefusal;
+use crate::api::total;
 use crate::api::validate::check_name;
-use crate::api::view::total;
 use crate::state::MetaState;
 use crate::state::layouts::Layout;
 use crate::state::model::JobKind;
 use proto::limits::COPIES_DEFAULT;
 use proto::{BranchId, Configuration, DriveId, JobId, Map, NodeId, VolumeId};
+use schema::v1;
 use std::collections::{BTreeMap, BTreeSet};
 
 fn count(n: usize) -> u32 {
@@ -17,14 +18,15 @@ fn count(n: usize) -> u32 {
 }
 
 /// The placements of all branches, numbered. Work that depends only on the placement can be done once per number.
-pub(crate) struct Placements {
+pub struct Placements {
     /// The distinct placements. The default one is the first.
     all: Vec<Placement>,
     numbers: Map<BranchId, usize>,
 }
 
 impl Placements {
-    pub(crate) fn of(state: &MetaState) -> Placements {
+    /// Collects the placements of all branches.
+    pub fn of(state: &MetaState) -> Placements {
         let default = Placement::default();
         let (mut known, mut all) = (BTreeMap::from([(&default, 0)]), vec![default.clone()]);
         let mut numbers = Map::with_capacity_and_hasher(state.pools.volumes.len(), Default::default());
@@ -42,7 +44,8 @@ impl Placements {
         Placements { all, numbers }
     }
 
-    pub(crate) fn number(&self, branch: BranchId) -> usize {
+    /// Returns the position of the branch's placement among the distinct ones.
+    pub fn number(&self, branch: BranchId) -> usize {
         self.numbers.get(&branch).copied().unwrap_or(0)
     }
 }
@@ -54,7 +57,7 @@ impl MetaState {
     }
 
     /// Returns whether any volume is restricted to a part of the drives.
-    pub(crate) fn has_placements(&self) -> bool {
+    pub fn has_placements(&self) -> bool {
         self.has_pools() || !self.pools.volumes.is_empty()
     }
 
@@ -97,12 +100,13 @@ impl MetaState {
         self.pools.volumes.get(&volume).map(|row| row.placement.clone()).unwrap_or_default()
     }
 
-    pub(crate) fn branch_placement(&self, branch: BranchId) -> Placement {
+    /// Returns the placement of the branch's volume.
+    pub fn branch_placement(&self, branch: BranchId) -> Placement {
         self.branches.get(&branch).map(|row| self.placement(row.volume)).unwrap_or_default()
     }
 
     /// Returns the zone of the drive's node. It is empty if there is none.
-    pub(crate) fn zone_of(&self, drive: DriveId) -> &str {
+    pub fn zone_of(&self, drive: DriveId) -> &str {
         self.drives.get(&drive).and_then(|row| self.nodes.get(&row.node)).map_or("", |node| &node.zone)
     }
 
@@ -115,7 +119,7 @@ impl MetaState {
     }
 
     /// Returns a value that two drives share if they are in the same failure domain.
-    pub(crate) fn domain_of(&self, placement: &Placement, drive: DriveId) -> (&str, NodeId) {
+    pub fn domain_of(&self, placement: &Placement, drive: DriveId) -> (&str, NodeId) {
         match placement.domain {
             FailureDomain::Node => ("", self.drives[&drive].node),
             FailureDomain::Zone => (self.zone_of(drive), NodeId(0)),
@@ -168,13 +172,7 @@ impl MetaState {
 
     /// Returns the refusal for a placement with only `have` usable domains, and `full` drives that accept no replicas.
     /// It mentions pools only if the administrator uses them.
-    pub(crate) fn too_few_domains(
-        &self,
-        placement: &Placement,
-        need: u8,
-        have: u32,
-        full: u32,
-    ) -> AdminRefusal {
+    pub fn too_few_domains(&self, placement: &Placement, need: u8, have: u32, full: u32) -> AdminRefusal {
         if placement.is_default() && !self.has_pools() {
             AdminRefusal::TooFewDomains { need, have, nodes: count(self.nodes.len()), full }
         } else if placement.pool == DEFAULT_POOL
@@ -198,7 +196,7 @@ impl MetaState {
     }
 
     /// Returns the drives of the chunk's misplaced members. Of several members in one zone, the first is in its place.
-    pub(crate) fn misplaced_members(&self, placement: &Placement, config: &Configuration) -> Vec<DriveId> {
+    pub fn misplaced_members(&self, placement: &Placement, config: &Configuration) -> Vec<DriveId> {
         let mut zones = Vec::new();
         let mut is_misplaced = |drive: &DriveId| {
             let zone = self.zone_of(*drive);
@@ -225,7 +223,7 @@ impl MetaState {
     }
 
     /// Returns the volumes with misplaced replicas that no job is moving.
-    pub(crate) fn misplaced_volumes(&self, placements: &Placements) -> BTreeSet<VolumeId> {
+    pub fn misplaced_volumes(&self, placements: &Placements) -> BTreeSet<VolumeId> {
         if !self.has_placements() {
             return BTreeSet::new();
         }
@@ -261,18 +259,19 @@ impl MetaState {
     }
 
     /// Returns the branches whose placement does not allow the drive, each with its number of replicas there.
-    pub(crate) fn foreign_branches(&self, drive: DriveId) -> impl Iterator<Item = (BranchId, u32)> {
+    pub fn foreign_branches(&self, drive: DriveId) -> impl Iterator<Item = (BranchId, u32)> {
         let uses =
             self.branches_on(drive).into_iter().flatten().map(|(branch, replicas)| (*branch, *replicas));
         uses.filter(move |(branch, _)| !self.allows(&self.branch_placement(*branch), drive))
     }
 
-    pub(crate) fn is_clearing(&self, drive: DriveId) -> bool {
+    /// Returns whether replicas of another pool are being moved off the drive.
+    pub fn is_clearing(&self, drive: DriveId) -> bool {
         self.pools.drives.get(&drive).is_some_and(|row| row.clearing)
     }
 
     /// Returns the drives that have changed pools and are being cleared of foreign replicas.
-    pub(crate) fn clearing_drives(&self) -> impl Iterator<Item = DriveId> {
+    pub fn clearing_drives(&self) -> impl Iterator<Item = DriveId> {
         self.pools.drives.iter().filter(|(_, row)| row.clearing).map(|(drive, _)| *drive)
     }
 
@@ -282,7 +281,7 @@ impl MetaState {
     }
 
     /// Returns the branches whose replicas a job of this kind has to move. Drains and balancing have none.
-    pub(crate) fn relocating_branches(&self, kind: JobKind) -> BTreeSet<BranchId> {
+    pub fn relocating_branches(&self, kind: JobKind) -> BTreeSet<BranchId> {
         match kind {
             JobKind::MoveVolume { volume } => self.branches_of(volume).collect(),
             JobKind::PoolChange => {
@@ -304,30 +303,45 @@ impl MetaState {
     }
 
     /// Describes all pools, the default one first.
-    pub fn pool_views(&self) -> Vec<PoolView> {
+    pub fn pool_views(&self) -> Vec<v1::Pool> {
         let view = |pool: &str| {
             let volumes = self.volumes.iter().filter(|(volume, _)| self.placement(**volume).pool == pool);
             let sizes = Vec::from_iter(volumes.map(|(_, row)| self.branches[&row.branch].geometry.size));
-            PoolView {
+            let media = BTreeSet::from_iter(self.drives_in(pool).filter_map(|drive| self.media_of(drive)));
+            v1::Pool {
                 name: pool.to_owned(),
-                drives: self.drives_in(pool).filter(|drive| self.is_whole_drive(*drive)).collect(),
-                media: self.drives_in(pool).filter_map(|drive| self.media_of(drive)).collect(),
+                drives: self
+                    .drives_in(pool)
+                    .filter(|drive| self.is_whole_drive(*drive))
+                    .map(|drive| drive.0)
+                    .collect(),
+                media: media.iter().map(ToString::to_string).collect(),
                 volumes: count(sizes.len()),
-                provisioned: total(sizes.into_iter()),
+                // metad adds the other amounts from the nodes' reports.
+                capacity: Some(v1::CapacitySummary {
+                    provisioned: total(sizes.into_iter()),
+                    ..Default::default()
+                }),
             }
         };
         self.pool_names().map(view).collect()
     }
 
-    pub(crate) fn placement_view(&self, volume: VolumeId) -> PlacementView {
+    /// Describes the placement of a volume, and how far its replicas follow it.
+    pub fn placement_view(&self, volume: VolumeId) -> v1::Placement {
         let placement = self.placement(volume);
         let parents = self.levels_below(self.volumes[&volume].branch).into_iter();
         let pools = parents.map(|level| self.branch_placement(level.branch).pool);
-        PlacementView {
-            misplaced: self.misplaced_replicas(volume, &placement),
-            job: self.volume_move(volume),
-            inherited_pools: pools.filter(|pool| *pool != placement.pool).collect(),
-            placement,
+        v1::Placement {
+            misplaced_replicas: self.misplaced_replicas(volume, &placement),
+            job: self.volume_move(volume).map(|job| job.0),
+            inherited_pools: BTreeSet::from_iter(pools)
+                .into_iter()
+                .filter(|pool| *pool != placement.pool)
+                .collect(),
+            failure_domain: placement.domain.to_string(),
+            zones: placement.zones.into_iter().collect(),
+            pool: placement.pool,
         }
     }
 

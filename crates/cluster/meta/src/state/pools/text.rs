@@ -117,7 +117,7 @@ impl PoolRefusal {
     }
 
     /// Returns the message.
-    pub(crate) fn message(&self) -> String {
+    pub fn message(&self) -> String {
         match self {
             PoolRefusal::NoSuchPool { pool } => format!("No such pool: {pool}"),
             PoolRefusal::PoolExists { pool } => format!("A pool named {pool} already exists"),

@@ -1,7 +1,7 @@
 //! The handlers of [`Action`], and the calls through which other commands keep the rows consistent.
 
 use super::{Action, Claim, ProvisioningEvent, ProvisioningRefusal, Publication, Usage};
-use crate::api::admin::AdminResponse;
+use crate::api::answer::AdminResponse;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::state::MetaState;
 use crate::state::apply::Decision;

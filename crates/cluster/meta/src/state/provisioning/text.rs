@@ -76,7 +76,7 @@ impl ProvisioningRefusal {
     }
 
     /// Returns the message, the cause and the remedy.
-    pub(crate) fn text(&self) -> (String, &'static str, String) {
+    pub fn text(&self) -> (String, &'static str, String) {
         match self {
             ProvisioningRefusal::Published { name, host, read_only } => (
                 format!(

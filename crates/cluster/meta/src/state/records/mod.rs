@@ -16,7 +16,7 @@ mod text;
 
 pub use text::{RecordEvent, RecordRefusal};
 
-use crate::api::admin::AdminResponse;
+use crate::api::answer::AdminResponse;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
@@ -38,7 +38,7 @@ pub const HELD_LABEL: &str = "blockd.held";
 /// Marks a snapshot that a backup daemon keeps for itself. It does not stand in the way of deleting its volume.
 pub(crate) const BACKUP_LABEL: &str = "blockd.backup-policy";
 /// The backup daemons trust the labels whose keys begin like this, so only an administrator of the cluster may set them.
-pub(crate) const RESERVED_LABELS: [&str; 3] = ["blockd.backup", HELD_LABEL, "blockd.task"];
+pub const RESERVED_LABELS: [&str; 3] = ["blockd.backup", HELD_LABEL, "blockd.task"];
 const ATTACHES_KEPT: usize = 32;
 /// A tool that opens a volume several times in a row accesses it once.
 const ATTACH_MERGE_MS: u64 = 60_000;
@@ -97,7 +97,7 @@ pub struct Commit {
 
 /// This module's part of the replicated state.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Records {
+pub struct Records {
     pub(super) rows: BTreeMap<(u64, u32), Record>,
     /// The row of each key.
     by_key: BTreeMap<String, (u64, u32)>,
@@ -161,7 +161,7 @@ impl MetaState {
     }
 
     /// Refuses a volume that is held.
-    pub(crate) fn check_not_held(&self, volume: VolumeId) -> Result<(), AdminRefusal> {
+    pub fn check_not_held(&self, volume: VolumeId) -> Result<(), AdminRefusal> {
         let Some(Hold { reason, .. }) = self.hold(volume) else { return Ok(()) };
         let name = self.any_volume(volume).map_or_else(|| volume.to_string(), |row| row.name.clone());
         Err(RecordRefusal::Held { name, reason: reason.clone() }.into())

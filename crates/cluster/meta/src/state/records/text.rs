@@ -44,7 +44,7 @@ impl RecordRefusal {
     }
 
     /// Returns the message, the cause and the remedy.
-    pub(crate) fn text(&self) -> [String; 3] {
+    pub fn text(&self) -> [String; 3] {
         match self {
             RecordRefusal::Conflict { key } => [
                 format!("The record {key} has changed"),

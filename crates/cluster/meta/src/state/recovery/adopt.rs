@@ -4,7 +4,7 @@
 //! that the rollbacks replaced are adopted with it, because they hold the volume's snapshots.
 
 use super::reconstruct::{Blocker, Reconstructed};
-use crate::api::admin::AdminResponse;
+use crate::api::answer::AdminResponse;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::state::MetaState;
 use crate::state::apply::Decision;

@@ -5,8 +5,7 @@
 
 use super::reconstruct::{Reconstructed, lineage};
 use super::restore::LINEAGE_MAX;
-use crate::api::admin::AdminResponse;
-use crate::api::answer::Response;
+use crate::api::answer::{AdminResponse, Response};
 use crate::api::command::Op;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::check_name;

@@ -19,7 +19,7 @@ mod reconstruct;
 mod restore;
 mod view;
 
-pub(crate) use reconstruct::Blocker;
+pub use reconstruct::Blocker;
 pub use reconstruct::CONFIG_NUMBER_GAP;
 
 use crate::api::refusal::AdminRefusal;
@@ -109,7 +109,8 @@ impl MetaState {
     pub fn unreported_drives(&self) -> BTreeSet<DriveId> {
         self.drives.keys().copied().filter(|d| self.awaits_inventory(*d)).collect()
     }
-    pub(crate) fn awaits_inventory(&self, drive: DriveId) -> bool {
+    /// Returns whether the drive has yet to report its replicas after a restore.
+    pub fn awaits_inventory(&self, drive: DriveId) -> bool {
         self.recovery
             .as_ref()
             .is_some_and(|r| !r.reported.contains(&drive) && !r.lost_drives.contains(&drive))
@@ -144,7 +145,7 @@ impl MetaState {
     }
     /// Returns whether any branch of the volume is frozen. Such a volume is not purged automatically: it may
     /// have been restored from the trash after the backup, and be stored on drives that are offline.
-    pub(crate) fn has_frozen(&self, volume: VolumeId) -> bool {
+    pub fn has_frozen(&self, volume: VolumeId) -> bool {
         self.branches_of(volume).any(|b| self.is_frozen(b))
     }
     /// Returns whether the lost metadata may have allocated the incarnation. Such a replica must not be
@@ -153,7 +154,7 @@ impl MetaState {
         self.recovery.iter().flat_map(|r| &r.lost_ids).any(|l| within(i.0, l.incarnations))
     }
     /// Returns whether an unknown drive may have been added after the backup was taken.
-    pub(crate) fn may_be_added_since(&self, drive: DriveId) -> bool {
+    pub fn may_be_added_since(&self, drive: DriveId) -> bool {
         !self.drives.contains_key(&drive)
             && self.recovery.as_ref().is_some_and(|r| !r.reported.contains(&drive))
     }

@@ -28,7 +28,7 @@ const GENERATION_GAP: u32 = 1 << 10;
 
 /// The reason why a branch cannot be reconstructed yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Blocker {
+pub enum Blocker {
     /// These drives have not reported.
     Drives(BTreeSet<DriveId>),
     /// The expected drives have reported but lack their replicas. The branch was deleted, or moved to drives
@@ -332,7 +332,7 @@ impl MetaState {
     }
 
     /// Returns the reason why the branch cannot be unfrozen or adopted, if any.
-    pub(crate) fn blocker(&self, branch: BranchId) -> Option<Blocker> {
+    pub fn blocker(&self, branch: BranchId) -> Option<Blocker> {
         if self.is_named(branch) && self.was_replaced_by_rollback(branch) {
             return Some(Blocker::RolledBack);
         }

@@ -1,9 +1,9 @@
 //! Describes frozen volumes and found branches for administrators.
 
 use super::Blocker;
-use crate::api::view::FoundView;
 use crate::state::MetaState;
 use proto::{BranchId, DriveId};
+use schema::v1;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of drives listed in a message.
@@ -39,7 +39,7 @@ impl MetaState {
     }
 
     /// Returns the number of found replicas on each drive.
-    pub(crate) fn found_by_drive(&self) -> BTreeMap<DriveId, u32> {
+    pub fn found_by_drive(&self) -> BTreeMap<DriveId, u32> {
         let mut counts = BTreeMap::new();
         for ((_, drive), f) in &self.found {
             *counts.entry(*drive).or_default() += u32::try_from(f.replicas.len()).unwrap_or(u32::MAX);
@@ -49,7 +49,7 @@ impl MetaState {
 
     /// Lists the found branches, and the leftover replicas of known branches. Frozen branches are omitted
     /// because they are shown as volumes.
-    pub(crate) fn found_views(&self) -> Vec<FoundView> {
+    pub fn found_views(&self) -> Vec<v1::FoundVolume> {
         let all: BTreeSet<BranchId> = self.found.keys().map(|(b, _)| *b).collect();
         let view = |branch: BranchId| {
             let rows: Vec<_> = self.found_of(branch).map(|(_, f)| f).collect();
@@ -69,11 +69,11 @@ impl MetaState {
                     )
                 }),
             };
-            FoundView {
-                branch,
+            v1::FoundVolume {
+                branch: branch.0,
                 name: self.found_label(branch).unwrap_or(&newest.label).name.clone(),
                 size: newest.geometry.size,
-                parent: newest.parent.map(|(p, _)| p),
+                parent: newest.parent.map_or(0, |(parent, _)| parent.0),
                 replicas: rows.iter().map(|f| f.replicas.len() as u64).sum(),
                 blocked_reason,
             }

@@ -5,9 +5,8 @@
 //! configurations, so they are erased if they return. See `docs/internals/consistency.md#accepting-a-stale-replica`.
 
 use super::Staleness;
-use crate::api::admin::AdminResponse;
+use crate::api::answer::AdminResponse;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
-use crate::api::stale::{StalePlan, StaleRange};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::event::EventKind;
@@ -18,6 +17,7 @@ use proto::{
     BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Generation, Member, MemberState,
     ReplicaLocation, VolumeId,
 };
+use schema::v1;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The replica that is accepted for one chunk.
@@ -61,7 +61,7 @@ impl MetaState {
     }
 
     /// Returns the drives of the in-sync replicas that the command would give up.
-    pub(crate) fn lost_drives(&self, volume: VolumeId) -> BTreeSet<DriveId> {
+    pub fn lost_drives(&self, volume: VolumeId) -> BTreeSet<DriveId> {
         let chunks = self.branches_of(volume).flat_map(|branch| self.lost_chunks(branch));
         chunks
             .flat_map(|(_, config)| config.members)
@@ -166,9 +166,9 @@ impl MetaState {
     /// # Errors
     ///
     /// Fails if the volume has no lost chunk, has one without a usable stale replica, or is frozen.
-    pub fn stale_plan(&self, volume: VolumeId) -> Result<StalePlan, AdminRefusal> {
+    pub fn stale_plan(&self, volume: VolumeId) -> Result<v1::StalePlan, AdminRefusal> {
         let (_, choices) = self.choose_all(volume)?;
-        let mut ranges: Vec<StaleRange> = Vec::new();
+        let mut ranges: Vec<v1::StaleRange> = Vec::new();
         for range in choices.iter().map(|choice| self.describe(choice)) {
             match ranges.last_mut() {
                 Some(last) if extends(last, &range) => last.chunks += 1,
@@ -177,7 +177,7 @@ impl MetaState {
         }
         let affected = self.affected_branches(&choices);
         let snapshots = affected.iter().flat_map(|(branch, from)| self.snapshots_from(*branch, *from));
-        Ok(StalePlan {
+        Ok(v1::StalePlan {
             fingerprint: fingerprint(&choices),
             ranges,
             snapshots: snapshots.map(|(branch, generation)| self.snapshot_name(branch, generation)).collect(),
@@ -186,15 +186,15 @@ impl MetaState {
         })
     }
 
-    fn describe(&self, choice: &Choice) -> StaleRange {
+    fn describe(&self, choice: &Choice) -> v1::StaleRange {
         let first_snapshot = self.snapshots_from(choice.branch, choice.incomplete_from).next();
-        StaleRange {
+        v1::StaleRange {
             branch: self.branch_name(choice.branch),
-            first: choice.chunk,
+            first: choice.chunk.0,
             chunks: 1,
             chunk_bytes: self.branches[&choice.branch].geometry.chunk_bytes(),
-            drive: choice.accepted.drive,
-            node: self.node_name(choice.accepted.node),
+            drive: choice.accepted.drive.0,
+            node_name: self.node_name(choice.accepted.node),
             stale_since_ms: choice.staleness.since_ms,
             first_incomplete_snapshot: first_snapshot.map(|key| self.snapshots[&key].name.clone()),
             missed_flatten: choice.incomplete_from < choice.staleness.unsealed,
@@ -274,10 +274,10 @@ impl MetaState {
 
 /// Returns whether `next` is the chunk after `range`, and is affected in the same way. Chunks that became stale
 /// within the same second count as equal, because one failure is committed in several commands.
-fn extends(range: &StaleRange, next: &StaleRange) -> bool {
-    let second = |range: &StaleRange| range.stale_since_ms.map(|ms| ms / 1000);
-    let StaleRange { first, chunks, stale_since_ms, .. } = *range;
-    next.first.0 == first.0 + chunks
+fn extends(range: &v1::StaleRange, next: &v1::StaleRange) -> bool {
+    let second = |range: &v1::StaleRange| range.stale_since_ms.map(|ms| ms / 1000);
+    let v1::StaleRange { first, chunks, stale_since_ms, .. } = *range;
+    next.first == first + chunks
         && second(range) == second(next)
-        && *range == StaleRange { first, chunks, stale_since_ms, ..next.clone() }
+        && *range == v1::StaleRange { first, chunks, stale_since_ms, ..next.clone() }
 }

@@ -4,12 +4,9 @@
 //! sessions would: they mark unreachable members stale, promote stale ones, remove leaving ones, confirm
 //! seals and finish jobs. Tests inject faults through the public fields.
 
-use meta::admin::{SnapshotName, SnapshotSpec};
-use meta::view::{ClusterView, VolumeView, WaitFor};
-use meta::{
-    AdminRefusal, AdminRequest, AdminResponse, Class, Command, MetaState, Op, Proposal, Response, Service,
-    ServiceEffect, ServiceEvent, Token,
-};
+use leader::admin::{SnapshotName, SnapshotSpec};
+use leader::{AdminRequest, Proposal, Service, ServiceEffect, ServiceEvent, Token};
+use meta::{AdminRefusal, AdminResponse, Class, Command, MetaState, Op, Response};
 use proto::control::health::{FileSystemSpace, Stall};
 use proto::control::{
     Attached, ChangeCause, ChunkChange, DriveStatus, JobAssignment, JobBlocker, JobStatus, JobWork,
@@ -21,6 +18,7 @@ use proto::{
     BranchId, BranchViews, ChunkIndex, ClusterId, Configuration, DriveId, Epoch, LogIndex, MemberState,
     MountId, NodeId, ProcessNumber, ReplicaLocation, RequestId, RetentionList, Span, Time,
 };
+use schema::v1::{self, WaitFor};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A session as its node sees it.
@@ -878,7 +876,7 @@ impl Fleet {
         self.log.iter().filter(|op| matches!(op, Op::Place { .. })).count()
     }
 
-    pub fn status(&mut self) -> ClusterView {
+    pub fn status(&mut self) -> v1::ClusterStatus {
         match self.admin(AdminRequest::ClusterStatus) {
             Ok(AdminResponse::Cluster(view)) => *view,
             other => panic!("expected the cluster status: {other:?}"),
@@ -888,12 +886,14 @@ impl Fleet {
     /// Returns the state of each job, and the reason why it is waiting or has failed.
     pub fn job_states(&mut self) -> Vec<(String, String)> {
         match self.admin(AdminRequest::JobList) {
-            Ok(AdminResponse::Jobs(all)) => all.into_iter().map(|job| (job.state, job.reason)).collect(),
+            Ok(AdminResponse::Jobs(all)) => {
+                all.into_iter().map(|job| (job.state().to_string(), job.problem)).collect()
+            }
             other => panic!("expected a job list: {other:?}"),
         }
     }
 
-    pub fn show(&mut self, name: &str) -> VolumeView {
+    pub fn show(&mut self, name: &str) -> v1::Volume {
         match self.admin(AdminRequest::VolumeShow { name: name.into() }) {
             Ok(AdminResponse::Volume(v)) => *v,
             other => panic!("not a volume: {other:?}"),

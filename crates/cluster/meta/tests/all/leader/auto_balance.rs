@@ -1,7 +1,8 @@
 //! Balancing by space: it starts by itself, converges, and never moves a replica back.
 
 use crate::common::fleet::{Fleet, drive};
-use meta::{AdminRequest, JobState, Op};
+use leader::AdminRequest;
+use meta::{JobState, Op};
 use proptest::prelude::*;
 use proto::{BranchId, JobId, Span};
 use std::collections::BTreeSet;

@@ -2,8 +2,9 @@
 
 use super::pools::fleet;
 use crate::common::fleet::*;
+use leader::AdminRequest;
 use meta::catalog::{CatalogRequest, Config, Edits, Owner, WriteMode, property};
-use meta::{AdminRequest, AdminResponse, Class, ClassChange};
+use meta::{AdminResponse, Class, ClassChange};
 use proto::ErrorCode;
 use proto::Span;
 use proto::qos::Limits;
@@ -101,7 +102,7 @@ fn limits_follow_the_class_and_project_but_placement_does_not() {
 
     fleet.define(Owner::Class, "db", "iops=500 copies=1").unwrap();
     assert_eq!(fleet.property("lab/v", "iops"), "500 (class db)");
-    assert_eq!((fleet.show("lab/v").class.copies, fleet.limits_of("lab/v").bytes_per_second), (2, 0));
+    assert_eq!((fleet.show("lab/v").copies, fleet.limits_of("lab/v").bytes_per_second), (2, 0));
     fleet.configure("lab/v", "iops=none copies=3").unwrap();
     assert_eq!(
         (fleet.limits_of("lab/v"), fleet.property("lab/v", "copies")),
@@ -121,9 +122,9 @@ fn a_clone_is_configured_like_its_source_only_within_its_project() {
     fleet.define(Owner::Project, "b", "class=standard copies=3").unwrap();
     fleet.create_with("a/v", 8, "copies=2 iops=700").unwrap();
     fleet.clone_with("a/v", "a/w", "burst=1s").unwrap();
-    assert_eq!((fleet.show("a/w").class.copies, fleet.limits_of("a/w").iops), (2, 700));
+    assert_eq!((fleet.show("a/w").copies, fleet.limits_of("a/w").iops), (2, 700));
     fleet.clone_with("a/v", "b/w", "").unwrap();
-    assert_eq!((fleet.show("b/w").class.copies, fleet.limits_of("b/w").iops), (3, 5000));
+    assert_eq!((fleet.show("b/w").copies, fleet.limits_of("b/w").iops), (3, 5000));
     assert_eq!(fleet.clone_with("a/v", "c/w", ""), Err(ErrorCode::NOT_FOUND));
 }
 
@@ -229,7 +230,7 @@ fn an_expired_volume_goes_to_the_trash_once_it_is_detached_and_stays_restored() 
     for name in ["idle", "attached", "extended"] {
         fleet.create_with(name, 8, "class=scratch expires_after=1m").unwrap();
     }
-    assert_eq!(fleet.show("idle").class.copies, 1);
+    assert_eq!(fleet.show("idle").copies, 1);
     let branch = fleet.state.volume_named("attached").unwrap().1.branch;
     fleet.guest(1, branch);
     fleet.configure("extended", "expires_after=none").unwrap();

@@ -1,8 +1,9 @@
 //! All wall clocks jump together, forwards or backwards, and no timer is misled.
 
 use crate::common::fleet::{Fleet, delete_request, snapshot_request};
-use meta::admin::SnapshotName;
-use meta::{AdminRefusal, AdminRequest, AdminResponse};
+use leader::AdminRequest;
+use leader::admin::SnapshotName;
+use meta::{AdminRefusal, AdminResponse};
 use proto::{ErrorCode, NodeId, Span};
 
 const MINUTE: u64 = 60_000;

@@ -2,8 +2,8 @@
 
 use crate::common::MIB;
 use crate::common::fleet::{Fleet, Purpose, delete_request, snapshot_request};
-use meta::admin::{ShrinkOptions, SnapshotName};
-use meta::{AdminRequest, ServiceEvent};
+use leader::admin::{ShrinkOptions, SnapshotName};
+use leader::{AdminRequest, ServiceEvent};
 use proto::control::{MetaRequest, SessionState};
 use proto::{BranchId, ErrorCode, NodeId, Span};
 

@@ -1,10 +1,11 @@
 //! Provisioning while a node is down, volumes with two copies, and `volume set`.
 
 use crate::common::fleet::{Fleet, clone_request, create_request, snapshot_request};
-use meta::admin::SnapshotName;
-use meta::view::{Health, WaitFor};
-use meta::{AdminRefusal, AdminRequest, AdminResponse, Class, ClassChange};
+use leader::AdminRequest;
+use leader::admin::SnapshotName;
+use meta::{AdminRefusal, AdminResponse, Class, ClassChange};
 use proto::{BranchId, Configuration, ErrorCode, NodeId, Span};
+use schema::v1::{Health, WaitFor};
 
 fn set(fleet: &mut Fleet, name: &str, copies: u8) -> Result<AdminResponse, AdminRefusal> {
     let change = ClassChange { copies: Some(copies), min_in_sync: None };
@@ -51,7 +52,7 @@ fn volume_with_copies(nodes: u32, copies: u8) -> (Fleet, BranchId) {
     perform(&mut fleet, create_request("v", 32 << 20, Some(24), copies));
     until_ready(&mut fleet, "v");
     fleet.settle(20);
-    let branch = fleet.show("v").branch;
+    let branch = proto::BranchId(fleet.show("v").branch);
     (fleet, branch)
 }
 
@@ -74,7 +75,7 @@ fn provisioning_works_without_one_of_three_nodes_and_heals_later() {
             perform(&mut fleet, request);
             until_ready(&mut fleet, name);
             let view = fleet.show(name);
-            assert_eq!((view.state.as_str(), view.lowest_in_sync), ("degraded", 2), "{name}");
+            assert_eq!((&*view.state().to_string(), view.lowest_in_sync), ("degraded", 2), "{name}");
         }
         fleet.start(node);
         until_all_have(&mut fleet, 3);
@@ -131,7 +132,7 @@ fn creation_does_not_wait_for_the_resyncs_of_other_volumes() {
 fn two_nodes_run_a_two_copy_volume_on_one_copy_with_a_warning() {
     let (mut fleet, branch) = volume_with_copies(2, 2);
     let ok_to_stop = |fleet: &mut Fleet| match fleet.admin(AdminRequest::NodeOkToStop { node: "n1".into() }) {
-        Ok(AdminResponse::StopImpact(view)) => (view.impacts.is_empty(), view.single_copy),
+        Ok(AdminResponse::StopImpact(view)) => (view.losses.is_empty(), view.single_copy),
         other => panic!("{other:?}"),
     };
     assert_eq!(ok_to_stop(&mut fleet), (true, vec!["v".to_owned()]));
@@ -139,8 +140,8 @@ fn two_nodes_run_a_two_copy_volume_on_one_copy_with_a_warning() {
     fleet.kill_until_down(2, 10);
     fleet.run(Span::secs(1));
     let status = fleet.status();
-    assert_eq!(status.health, Health::Warn, "{status:?}");
-    assert!(status.checks.iter().any(|c| c.code == "VOLUME_SINGLE_COPY" && c.message.ends_with(": v")));
+    assert_eq!(status.health(), Health::Warn, "{status:?}");
+    assert!(status.checks.iter().any(|c| c.code == "VOLUME_SINGLE_COPY" && c.text.ends_with(": v")));
     assert_eq!(ok_to_stop(&mut fleet), (false, vec![]));
     fleet.start(2);
     fleet.until_healthy("v", 20);
@@ -167,7 +168,7 @@ fn the_number_of_copies_changes_for_attached_and_detached_volumes_and_their_olde
         perform(&mut fleet, snapshot_request("v", "a", 1));
         perform(&mut fleet, rollback());
         until_ready(&mut fleet, "v");
-        let branch = fleet.show("v").branch;
+        let branch = proto::BranchId(fleet.show("v").branch);
         if attached {
             fleet.guest(1, branch);
         }
@@ -289,9 +290,9 @@ fn automatic_copies_follow_the_nodes_up_to_three_for_all_branches() {
         fleet.add(node);
         fleet.run(Span::secs(3));
         until_all_have(&mut fleet, copies);
-        assert_eq!((fleet.show("clone").class.copies, fleet.show("v").min_in_force), (copies, minimum));
+        assert_eq!((fleet.show("clone").copies, fleet.show("v").min_in_force), (copies.into(), minimum));
         fleet.run(Span::secs(10));
-        assert_eq!(fleet.status().health, Health::Ok);
+        assert_eq!(fleet.status().health(), Health::Ok);
     }
 }
 
@@ -303,7 +304,7 @@ fn a_chosen_number_of_copies_does_not_rise() {
     set(&mut fleet, "pinned", 2).expect("the change is accepted");
     fleet.add(3);
     fleet.run(Span::secs(5));
-    assert_eq!(["pinned", "automatic"].map(|name| fleet.show(name).class.copies), [2, 3]);
+    assert_eq!(["pinned", "automatic"].map(|name| fleet.show(name).copies), [2, 3]);
 }
 
 #[test]
@@ -311,5 +312,5 @@ fn a_node_that_is_down_does_not_lower_the_automatic_copies() {
     let mut fleet = Fleet::new(3);
     fleet.kill_until_down(3, 10);
     create_automatic(&mut fleet, "v");
-    assert_eq!((fleet.show("v").class.copies, fleet.show("v").min_in_force), (3, 2));
+    assert_eq!((fleet.show("v").copies, fleet.show("v").min_in_force), (3, 2));
 }

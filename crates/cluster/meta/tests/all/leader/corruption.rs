@@ -4,10 +4,11 @@
 //! See `docs/internals/consistency.md#corruption-and-repair`.
 
 use crate::common::fleet::{Fleet, Purpose, drive};
-use meta::view::WaitFor;
-use meta::{AdminRequest, AdminResponse};
+use leader::AdminRequest;
+use meta::AdminResponse;
 use proto::control::{BadBlockCount, Corruption, MetaRequest};
 use proto::{BranchId, Epoch, NodeId, RequestId, Span};
+use schema::v1::WaitFor;
 
 fn ready(fleet: &mut Fleet) -> BranchId {
     let branch = fleet.create("v", 10);
@@ -56,7 +57,7 @@ fn a_repeated_corruption_report_is_logged_once() {
     else {
         panic!("events")
     };
-    let texts: Vec<&str> = events.iter().map(|e| e.message.as_str()).collect();
+    let texts: Vec<&str> = events.iter().map(|e| e.text.as_str()).collect();
     assert!(
         texts[0].starts_with("Volume v: 5 bad blocks found on ") && texts[0].contains(", 4 repaired"),
         "{texts:?}"

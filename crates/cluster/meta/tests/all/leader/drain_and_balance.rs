@@ -2,11 +2,12 @@
 
 use crate::common::fleet::{Fleet, drive};
 use crate::common::{World, drive_of};
-use meta::view::JobView;
-use meta::{AdminRefusal, AdminRequest, AdminResponse, JobKind, JobState, Op};
+use leader::AdminRequest;
+use meta::{AdminRefusal, AdminResponse, JobKind, JobState, Op};
 use proto::{BranchId, JobId, NodeId, Span};
+use schema::v1;
 
-fn job(fleet: &mut Fleet, id: u64) -> JobView {
+fn job(fleet: &mut Fleet, id: u64) -> v1::Job {
     match fleet.admin(AdminRequest::JobShow { job: JobId(id) }) {
         Ok(AdminResponse::Jobs(mut all)) => all.remove(0),
         other => panic!("{other:?}"),
@@ -52,7 +53,7 @@ fn a_drain_job_ends_when_the_node_is_empty() {
     assert_eq!(fleet.admin(drain(n, true)), started(1), "a retry returns the same job");
     let at_start = job(&mut fleet, 1);
     assert_eq!(
-        (at_start.kind.as_str(), at_start.target, at_start.state.as_str()),
+        (&*at_start.kind().to_string(), at_start.target.clone(), &*at_start.state().to_string()),
         ("drain", format!("node node-{n}"), "running")
     );
     assert_eq!((at_start.replicas_left, at_start.done, at_start.total), (initial, 0, 1 << 30));
@@ -61,7 +62,7 @@ fn a_drain_job_ends_when_the_node_is_empty() {
     });
     fleet.run(Span::secs(2));
     let half = job(&mut fleet, 1);
-    assert!(half.done > 0 && half.replicas_left < initial && half.reason.is_empty(), "{half:?}");
+    assert!(half.done > 0 && half.replicas_left < initial && half.problem.is_empty(), "{half:?}");
     // Cancelling returns the node to service. Replicas that have moved stay where they are.
     fleet.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("the job is running");
     assert!(!fleet.state.nodes()[&NodeId(n)].drain);
@@ -82,7 +83,7 @@ fn a_drain_reports_missing_capacity_and_resumes_when_a_node_is_added() {
     fleet.admin(drain(2, true)).expect("the drain starts");
     fleet.run(Span::secs(90));
     let blocked = job(&mut fleet, 1);
-    assert!(blocked.reason.starts_with("no other node has capacity for 4 chunks"), "{blocked:?}");
+    assert!(blocked.problem.starts_with("no other node has capacity for 4 chunks"), "{blocked:?}");
     fleet.add(4);
     run_until_job_ends(&mut fleet, 1, branch, 60);
     assert_eq!((fleet.replicas_on_node(branch, 2), fleet.replicas_on_node(branch, 4)), (0, 4));
@@ -124,7 +125,7 @@ fn a_balance_job_pauses_while_a_node_is_down_and_can_be_cancelled() {
     fleet.add(5);
     fleet.run(Span::secs(20));
     assert_eq!(fleet.replicas_on_node(branch, 5), 0);
-    assert_eq!(job(&mut fleet, 1).reason, "paused until all nodes and drives are up");
+    assert_eq!(job(&mut fleet, 1).problem, "paused until all nodes and drives are up");
     fleet.admin(AdminRequest::JobCancel { job: JobId(1) }).expect("the job is running");
     fleet.start(3);
     fleet.until_healthy("v", 60);

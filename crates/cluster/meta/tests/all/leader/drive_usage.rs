@@ -2,17 +2,18 @@
 //! policies.
 
 use crate::common::fleet::{Fleet, drive};
-use meta::view::Health;
-use meta::{AdminRequest, AdminResponse, Op};
+use leader::AdminRequest;
+use meta::{AdminResponse, Op};
 use proto::control::WatchUpdate;
 use proto::{NodeId, Span};
+use schema::v1::Health;
 
 /// One percent of a fake drive's capacity, in bytes.
 const PERCENT: u64 = (1 << 40) / 100;
 
 /// Returns the severity, code and message of each health check, and whether it has a start time.
 fn checks(fleet: &mut Fleet) -> Vec<(Health, String, String, bool)> {
-    fleet.status().checks.into_iter().map(|c| (c.health, c.code, c.message, c.since_ms.is_some())).collect()
+    fleet.status().checks.into_iter().map(|c| (c.health(), c.code, c.text, c.since_ms.is_some())).collect()
 }
 
 /// Sets the usage of node 2's drive and returns the resulting health check, if any.
@@ -30,7 +31,7 @@ fn events(fleet: &mut Fleet) -> Vec<String> {
     let Ok(AdminResponse::Events(all)) = fleet.admin(AdminRequest::Events { after: 0, limit: 100 }) else {
         panic!()
     };
-    all.into_iter().filter(|e| e.kind == "DriveUsage").map(|e| e.message).collect()
+    all.into_iter().filter(|e| e.kind == "DriveUsage").map(|e| e.text).collect()
 }
 
 #[test]
@@ -100,7 +101,7 @@ fn a_full_drive_blocks_policy_snapshots_and_the_reason_is_shown() {
     let Ok(AdminResponse::Policies(shown)) = fleet.admin(AdminRequest::PolicyList { name: None }) else {
         panic!()
     };
-    assert_eq!((shown[0].volumes[0].late, &shown[0].volumes[0].blocked_reason), (true, &waits));
+    assert_eq!((shown[0].volumes[0].late, &shown[0].volumes[0].late_reason), (true, &waits));
     fleet.run(Span::secs(10 * 60));
     let late = checks(&mut fleet)
         .into_iter()

@@ -2,9 +2,10 @@
 
 use crate::common::fleet::*;
 use crate::common::*;
-use meta::admin::SnapshotName;
+use leader::AdminRequest;
+use leader::admin::SnapshotName;
+use meta::AdminResponse;
 use meta::model::Quota;
-use meta::{AdminRequest, AdminResponse};
 use proto::ErrorCode;
 
 const PASSED: AdminResult = Ok(AdminResponse::DryRunPassed);

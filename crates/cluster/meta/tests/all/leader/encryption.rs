@@ -3,10 +3,11 @@
 use super::catalog::config;
 use super::pools::fleet;
 use crate::common::fleet::*;
-use meta::admin::SnapshotName;
+use leader::AdminRequest;
+use leader::admin::SnapshotName;
 use meta::catalog::{Config, Owner};
 use meta::keys::KeyOp;
-use meta::{AdminRequest, Class, MetaState};
+use meta::{Class, MetaState};
 use proto::ErrorCode;
 use proto::control::MetaRefusal;
 use proto::keys::{DataKeyId, WrappedKey};
@@ -54,9 +55,12 @@ fn a_key_lasts_as_long_as_anything_needs_it() {
     let name = SnapshotName { volume: "v".into(), snapshot: "s".into() };
     fleet.code(AdminRequest::VolumeRollback { name, safety: None }).unwrap();
     fleet.settle(20);
-    assert_eq!((fleet.show("v").key, fleet.show("clone").key), (Some(DataKeyId(1)), Some(DataKeyId(2))));
+    assert_eq!(
+        (fleet.show("v").key, fleet.show("clone").key),
+        (DataKeyId(1).to_string(), DataKeyId(2).to_string())
+    );
 
-    let clone = fleet.show("clone").branch;
+    let clone = proto::BranchId(fleet.show("clone").branch);
     let Some(MetaRefusal::KeysNeeded { keys }) = fleet.try_guest(1, clone) else {
         panic!("attached without keys")
     };

@@ -1,7 +1,8 @@
 //! Flap damping and mass failures: how long a flapping node stays marked down, and when rebuilds are paused.
 
 use crate::common::fleet::Fleet;
-use meta::{AdminRequest, AdminResponse};
+use leader::AdminRequest;
+use meta::AdminResponse;
 use proptest::prelude::*;
 use proto::{NodeId, Span};
 
@@ -41,7 +42,7 @@ fn damping_is_reported_and_restarts_if_the_node_fails_again() {
     fleet.run(Span::secs(4));
     let c = fleet.status();
     assert_eq!((c.checks.len(), c.checks[0].code.as_str()), (1, "NODE_FLAPPING"));
-    assert_eq!(c.checks[0].message, "Node node-2 has gone down 4 times in a row");
+    assert_eq!(c.checks[0].text, "Node node-2 has gone down 4 times in a row");
     assert!(
         c.checks[0].action.starts_with("it will be marked up in 7 s if it stays"),
         "{}",
@@ -50,11 +51,7 @@ fn damping_is_reported_and_restarts_if_the_node_fails_again() {
     let Ok(AdminResponse::Nodes(n)) = fleet.admin(AdminRequest::NodeShow { node: "n2".into() }) else {
         panic!()
     };
-    assert!(
-        !n[0].up && n[0].flap_count == 4 && n[0].flap_damping_ms.is_some_and(|ms| ms <= 7000),
-        "{:?}",
-        n[0]
-    );
+    assert!(!n[0].up && n[0].flap_count == 4 && n[0].held_out_ms.is_some_and(|ms| ms <= 7000), "{:?}", n[0]);
     // An outage during the damping period restarts it.
     fleet.kill(2);
     fleet.run(Span::secs(3));

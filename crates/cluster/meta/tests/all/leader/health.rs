@@ -1,11 +1,11 @@
 //! The cluster is healthy only if the leader knows that it is, and reports no fault that did not happen.
 
 use crate::common::fleet::{Fleet, Purpose, create_request};
-use meta::view::Health;
-use meta::{AdminRequest, ServiceEvent};
+use leader::{AdminRequest, ServiceEvent};
 use proto::control::MetaRequest;
 use proto::control::health::{FileSystemSpace, Stall, StallCause};
 use proto::{ErrorCode, NodeId, ProcessNumber, Span};
+use schema::v1::Health;
 
 const NONE: [&str; 0] = [];
 
@@ -22,8 +22,8 @@ fn a_stall_is_an_error_that_names_the_volume_the_peer_and_the_cause() {
             vec![Stall { volume: "v".into(), waited: Span::secs(6), cause, peers: vec![NodeId(3)] }];
         fleet.run(Span::secs(1));
         let status = fleet.status();
-        assert_eq!((status.health, status.checks[0].code.as_str()), (Health::Err, "VOLUME_STALLED"));
-        let message = &status.checks[0].message;
+        assert_eq!((status.health(), status.checks[0].code.as_str()), (Health::Err, "VOLUME_STALLED"));
+        let message = &status.checks[0].text;
         assert!(
             ["volume v on node node-1", "node-3", text].iter().all(|part| message.contains(part)),
             "{message}"
@@ -41,8 +41,8 @@ fn a_filling_state_directory_is_a_warning_and_then_an_error() {
         fleet.node_mut(2).state_dir = Some(FileSystemSpace { free: free_mib << 20, total: total_gib << 30 });
         fleet.run(Span::secs(1));
         let check = fleet.status().checks.pop()?;
-        assert!(check.message.contains("node node-2"), "{}", check.message);
-        Some((check.health, check.code))
+        assert!(check.text.contains("node node-2"), "{}", check.text);
+        Some((check.health(), check.code))
     };
     assert_eq!(check(4096, 20), None);
     assert_eq!(check(1024, 20), Some((Health::Warn, "STATE_DIR_NEARLY_FULL".into())));
@@ -95,7 +95,7 @@ fn a_clean_stop_is_not_reported_as_missing_heartbeats() {
     fleet.send(node, Purpose::Other, MetaRequest::Stopped { node, process: ProcessNumber(1) });
     fleet.change_leader();
     fleet.kill_until_down(2, 5);
-    assert_eq!(fleet.status().checks[0].message, "Node node-2 was stopped");
+    assert_eq!(fleet.status().checks[0].text, "Node node-2 was stopped");
     fleet.start(2);
     fleet.run(Span::secs(2));
     assert_eq!(fleet.health_codes(), NONE);

@@ -1,8 +1,9 @@
 //! The delivery of the volumes' limits to the nodes.
 
 use crate::common::fleet::Fleet;
+use leader::AdminRequest;
+use meta::ClassChange;
 use meta::catalog::{CatalogRequest, Config, Owner, property};
-use meta::{AdminRequest, ClassChange};
 use proto::compat::Build;
 use proto::qos::{Limits, LimitsUpdate};
 

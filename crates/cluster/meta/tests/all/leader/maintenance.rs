@@ -1,7 +1,7 @@
 //! `node maintenance`, which suspends rebuilds and flap damping for one node.
 
 use crate::common::fleet::Fleet;
-use meta::AdminRequest;
+use leader::AdminRequest;
 use proto::{NodeId, Span};
 
 pub fn set_maintenance(fleet: &mut Fleet, n: u32, on: bool) {

@@ -2,12 +2,13 @@
 
 use super::maintenance::set_maintenance;
 use crate::common::fleet::{Fleet, Purpose, drive};
-use meta::view::{ImpactKind, StopImpact, StopImpactView};
-use meta::{AdminRequest, AdminResponse, Class, ClassChange};
+use leader::AdminRequest;
+use meta::{AdminResponse, Class, ClassChange};
 use proto::control::MetaRequest;
 use proto::{BranchId, ErrorCode, NodeId, Span};
+use schema::v1::{self, ImpactKind};
 
-fn ok_to_stop(fleet: &mut Fleet, n: u32) -> StopImpactView {
+fn ok_to_stop(fleet: &mut Fleet, n: u32) -> v1::StopCheck {
     match fleet.admin(AdminRequest::NodeOkToStop { node: format!("n{n}") }) {
         Ok(AdminResponse::StopImpact(v)) => *v,
         other => panic!("{other:?}"),
@@ -16,9 +17,9 @@ fn ok_to_stop(fleet: &mut Fleet, n: u32) -> StopImpactView {
 /// Returns the volume, the number of chunks and the kind of each impact of stopping node `n`.
 fn impacts(fleet: &mut Fleet, n: u32) -> Vec<(String, u32, ImpactKind)> {
     ok_to_stop(fleet, n)
-        .impacts
+        .losses
         .into_iter()
-        .map(|StopImpact { volume, chunks, kind }| (volume, chunks, kind))
+        .map(|loss| (loss.volume.clone(), loss.chunks, loss.kind()))
         .collect()
 }
 /// Returns the expected impact on both chunks of volume `v`.

@@ -1,9 +1,10 @@
 //! Pools, failure domains, and the jobs that move replicas between them.
 
 use crate::common::fleet::{Fleet, clone_request, create_request, delete_request, drive, snapshot_request};
-use meta::admin::SnapshotName;
+use leader::AdminRequest;
+use leader::admin::SnapshotName;
 use meta::pools::{FailureDomain, Media, Placement, PoolOp, PoolRequest, Registration};
-use meta::{AdminRefusal, AdminRequest, AdminResponse, Class, ClassChange, JobState, MetaState};
+use meta::{AdminRefusal, AdminResponse, Class, ClassChange, JobState, MetaState};
 use proto::compat::Build;
 use proto::{BranchId, Configuration, DriveId, ErrorCode, JobId, NodeId, ProcessNumber, Span};
 use std::collections::BTreeSet;
@@ -130,21 +131,21 @@ fn a_move_covers_all_branches_keeps_the_redundancy_and_survives_an_election() {
     let name = SnapshotName { volume: "v".into(), snapshot: "s".into() };
     complete(&mut fleet, 3, AdminRequest::VolumeRollback { name, safety: None });
     complete(&mut fleet, 4, clone_request(Some("s"), "early", 3));
-    let (new, early) = (fleet.show("v").branch, fleet.show("early").branch);
+    let (new, early) = (proto::BranchId(fleet.show("v").branch), proto::BranchId(fleet.show("early").branch));
     assert_eq!([old, new].map(|branch| pools_of(&fleet, branch)), ["default"; 2]);
 
     fleet.fill = 1;
     let id = job(move_to(&mut fleet, "v", Placement::in_pool("fast")));
     assert_eq!(job(move_to(&mut fleet, "v", Placement::in_pool("fast"))), id, "a retry returns the same job");
     assert_eq!(code(move_to(&mut fleet, "v", Placement::default())), ErrorCode::JOB_RUNNING);
-    assert_eq!(fleet.show("v").placement.misplaced, 120);
+    assert_eq!(fleet.show("v").placement.unwrap().misplaced_replicas, 120);
     fleet.run(Span::secs(6));
     let Ok(AdminResponse::Jobs(jobs)) = fleet.admin(AdminRequest::JobShow { job: id }) else { panic!() };
-    assert!(0 < jobs[0].done && jobs[0].done < jobs[0].total && jobs[0].reason.is_empty(), "{jobs:?}");
+    assert!(0 < jobs[0].done && jobs[0].done < jobs[0].total && jobs[0].problem.is_empty(), "{jobs:?}");
     fleet.change_leader();
     finish(&mut fleet, id, 3);
     assert_eq!([old, new, early].map(|branch| pools_of(&fleet, branch)), ["fast", "fast", "default"]);
-    assert_eq!(fleet.show("early").placement.inherited_pools, ["fast".to_owned()].into());
+    assert_eq!(fleet.show("early").placement.unwrap().inherited_pools, ["fast"]);
     fleet.settle(30);
     fleet.run(Span::secs(5));
     fleet.assert_idle(30);
@@ -166,7 +167,7 @@ fn growth_clones_rebuilds_drains_and_balancing_stay_in_the_pool() {
     assert!(fleet.state.replicas_on(second(2)) > 0);
     fleet.kill(2);
     fleet.until("rebuilt", 60, |fleet| fleet.state.replicas_on(second(2)) == 0);
-    let clone = fleet.show("clone").branch;
+    let clone = proto::BranchId(fleet.show("clone").branch);
     assert_eq!([v, clone, other].map(|branch| pools_of(&fleet, branch)), ["fast", "fast", "default"]);
 
     // The default pool has drives to spare, but they are of no use to the volume.
@@ -204,7 +205,10 @@ fn a_cancelled_move_restores_the_placement_and_moves_nothing_more() {
     let placements = fleet.placements();
     fleet.run(Span::secs(30));
     assert_eq!((fleet.placements(), &*pools_of(&fleet, branch)), (placements, "default fast"));
-    assert!(fleet.show("v").placement.placement.is_default() && is_misplaced(&mut fleet));
+    assert!(
+        fleet.state.placement(fleet.state.volume_named("v").unwrap().0).is_default()
+            && is_misplaced(&mut fleet)
+    );
     let id = job(move_to(&mut fleet, "v", Placement::default()));
     finish(&mut fleet, id, 3);
     assert!(pools_of(&fleet, branch) == "default" && !is_misplaced(&mut fleet));
@@ -259,7 +263,7 @@ fn a_drive_changes_pools_only_if_its_replicas_can_move_off() {
     assert!(is_misplaced(&mut fleet));
     assert_eq!(assign(&mut fleet, "bulk", (1..=4).map(drive), true), Ok(AdminResponse::Done));
     assert_eq!(
-        (fleet.show("v").placement.placement, fleet.placements()),
+        (fleet.state.placement(fleet.state.volume_named("v").unwrap().0), fleet.placements()),
         (Placement::in_pool("bulk"), placements)
     );
     assert_eq!(code(fleet.admin(create_request("w", 1 << 20, None, 3))), ErrorCode::POOL_REQUIRED);
@@ -280,12 +284,12 @@ fn automatic_copies_follow_the_nodes_of_the_pool() {
         *class = Class { automatic: true, ..Class::default() };
     }
     complete(&mut fleet, 1, create);
-    assert_eq!(fleet.show("v").class.copies, 2);
+    assert_eq!(fleet.show("v").copies, 2);
     let id = job(move_to(&mut fleet, "v", Placement::in_pool("fast")));
     finish(&mut fleet, id, 2);
     fleet.until_healthy("v", 30);
     let shown = fleet.show("v");
-    assert_eq!((shown.class.copies, &*pools_of(&fleet, shown.branch)), (3, "fast"));
+    assert_eq!((shown.copies, &*pools_of(&fleet, proto::BranchId(shown.branch))), (3, "fast"));
 }
 
 #[test]

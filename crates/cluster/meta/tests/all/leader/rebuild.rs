@@ -1,7 +1,8 @@
 //! The order and the pace of rebuilds.
 
 use crate::common::fleet::{Fleet, HEARTBEAT_INTERVAL, create_request, drive};
-use meta::{AdminRefusal, AdminRequest, Op};
+use leader::AdminRequest;
+use meta::{AdminRefusal, Op};
 use proto::compat::{Build, FeatureLevel, SUPPORTED};
 use proto::{BranchId, ChunkIndex, Configuration, NodeId, Span};
 
@@ -83,7 +84,7 @@ fn the_setting_and_the_guests_of_any_node_change_the_schedule_of_a_running_rebui
     let (mut fleet, _) = Fleet::with_guest(3, 16);
     let set = AdminRequest::SettingSet { key: "rebuild_pace".into(), value: "urgent".into() };
     assert!(matches!(fleet.admin(set), Err(AdminRefusal::LevelTooLow { needed: FeatureLevel::SHARDS, .. })));
-    assert_eq!(fleet.status().rebuild_share_percent, None);
+    assert_eq!(fleet.status().rebuild_share_percent, 0);
     let share = |fleet: &mut Fleet| {
         fleet.run(Span(3 * HEARTBEAT_INTERVAL.0));
         fleet.nodes[&NodeId(2)].rebuild_share
@@ -102,5 +103,5 @@ fn the_setting_and_the_guests_of_any_node_change_the_schedule_of_a_running_rebui
     fleet.set("rebuild_pace", "urgent");
     assert_eq!(share(&mut fleet), Some(60));
     let status = fleet.status();
-    assert_eq!((status.rebuild_pace.as_str(), status.rebuild_share_percent), ("urgent", Some(60)));
+    assert_eq!((status.rebuild_pace.as_str(), status.rebuild_share_percent), ("urgent", 60));
 }

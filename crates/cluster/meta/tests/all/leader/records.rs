@@ -2,8 +2,9 @@
 
 use super::pools::fleet;
 use crate::common::fleet::*;
+use leader::AdminRequest;
+use meta::MetaState;
 use meta::records::{Commit, HELD_LABEL, Hold};
-use meta::{AdminRequest, MetaState};
 use proto::ErrorCode;
 use proto::control::{MetaRefusal, VolumeRef};
 
@@ -14,7 +15,7 @@ fn write(fleet: &mut Fleet, key: &str, expected: u64, value: Option<&str>) -> Re
 
 fn hold(fleet: &mut Fleet, name: &str, ticket: Option<u64>) -> Result<(), ErrorCode> {
     let hold = ticket.map(|ticket| Hold { kind: "cold".into(), reason: "cold".into(), ticket });
-    let holds = [(fleet.show(name).volume, hold)].into();
+    let holds = [(proto::VolumeId(fleet.show(name).id), hold)].into();
     fleet.code(AdminRequest::Records(Commit { holds, ..Commit::default() }))
 }
 
@@ -40,7 +41,7 @@ fn a_held_volume_is_open_only_to_its_holder_even_after_the_trash() {
     let (branch, used) = (fleet.ready("v", 8), fleet.ready("used", 8));
     fleet.guest(1, used);
     assert_eq!(hold(&mut fleet, "used", Some(1)), Err(ErrorCode::VOLUME_ATTACHED));
-    let volume = fleet.show("used").volume;
+    let volume = proto::VolumeId(fleet.show("used").id);
     assert_eq!(fleet.state.activity(volume).unwrap().attaches_ms.len(), 1);
 
     hold(&mut fleet, "v", Some(0xab)).unwrap();

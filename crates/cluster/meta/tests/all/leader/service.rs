@@ -1,10 +1,11 @@
 //! The core of the leader service: liveness, watch streams, the planner's repairs, and status reports.
 
 use crate::common::fleet::{Fleet, HEARTBEAT_INTERVAL, Purpose, create_request, drive};
-use meta::view::{Health, WaitFor};
-use meta::{AdminRefusal, AdminRequest, AdminResponse, Service, ServiceEffect, ServiceEvent, Setting, Token};
+use leader::{AdminRequest, Service, ServiceEffect, ServiceEvent, Token};
+use meta::{AdminRefusal, AdminResponse, Setting};
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, WatchUpdate};
 use proto::{DriveId, Epoch, ErrorCode, NodeId, Span, Time};
+use schema::v1::{self, Health, WaitFor};
 
 #[test]
 fn a_volume_is_created_promptly_and_leaves_nothing_running() {
@@ -217,10 +218,10 @@ fn a_node_that_comes_back_in_time_is_only_resynced() {
     assert!(!fleet.has_reached("held", WaitFor::Healthy) && !fleet.has_reached("idle", WaitFor::Healthy));
     let shown = fleet.show("held");
     assert_eq!(
-        (shown.state.as_str(), shown.lowest_in_sync, shown.resync_seconds()),
+        (&*shown.state().to_string(), shown.lowest_in_sync, shown.resync.unwrap().seconds_left()),
         ("degraded", 2, Some(1024))
     );
-    assert_eq!((shown.faults[0].node, shown.faults[0].chunks as usize), (NodeId(n), before.0));
+    assert_eq!((shown.faults[0].node, shown.faults[0].chunks as usize), (n, before.0));
     assert!(shown.faults[0].action.contains("unless it returns"), "{}", shown.faults[0].action);
     fleet.run(Span::secs(60));
     fleet.start(n);
@@ -263,20 +264,20 @@ fn after_an_hour_without_a_leader_nodes_have_a_minute_to_come_back() {
 fn a_healthy_volume_shows_no_resync_backlog_despite_old_reports() {
     let (mut fleet, branch) = Fleet::with_guest(5, 4);
     fleet.run(Span::secs(2));
-    assert_eq!(fleet.show("v").resync_left, 0);
+    assert_eq!(fleet.show("v").resync.unwrap().left_bytes, 0);
     fleet.kill(2);
     fleet.kill(3);
     fleet.until("degraded", 5, |fleet| fleet.state.branches()[&branch].unhealthy_since.is_some());
     fleet.run(Span::secs(1));
-    assert_eq!(fleet.show("v").resync_left, 1 << 20);
+    assert_eq!(fleet.show("v").resync.unwrap().left_bytes, 1 << 20);
     fleet.start(2);
     fleet.start(3);
     fleet.until_healthy("v", 60);
     let v = fleet.show("v");
-    assert_eq!((v.resync_left, v.resync_rate), (0, 0));
+    assert_eq!((v.resync.unwrap().left_bytes, v.resync.unwrap().rate), (0, 0));
     fleet.moved += 3;
     fleet.run(Span::secs(1));
-    assert_eq!(fleet.show("v").resync_moved, 3, "only the last resync is counted");
+    assert_eq!(fleet.show("v").resync.unwrap().moved_bytes, 3, "only the last resync is counted");
 }
 
 #[test]
@@ -454,7 +455,7 @@ fn cluster_status_reports_failures() {
     let (mut fleet, _) = Fleet::with_volume(4, 100);
     let status = fleet.status();
     assert_eq!(
-        (status.health, status.survives_one_node, status.checks.len()),
+        (status.health(), status.survives_one_node, status.checks.len()),
         (Health::Ok, true, 0),
         "{status:?}"
     );
@@ -463,7 +464,7 @@ fn cluster_status_reports_failures() {
     let status = fleet.status();
     let codes: Vec<&str> = status.checks.iter().map(|c| c.code.as_str()).collect();
     assert_eq!(
-        (status.health, status.survives_one_node),
+        (status.health(), status.survives_one_node),
         (Health::Warn, false),
         "another failure would block writes"
     );
@@ -471,12 +472,12 @@ fn cluster_status_reports_failures() {
     fleet.kill(2);
     fleet.run(Span::secs(4));
     let status = fleet.status();
-    assert_eq!((status.health, status.nodes_up), (Health::Err, 2));
+    assert_eq!((status.health(), status.nodes_up), (Health::Err, 2));
     assert!(status.checks.iter().any(|c| c.code == "VOLUME_BELOW_MIN"), "{status:?}");
     let Ok(AdminResponse::Nodes(nodes)) = fleet.admin(AdminRequest::NodeList) else { panic!() };
     assert_eq!(nodes.iter().map(|n| n.up).collect::<Vec<_>>(), [false, false, true, true]);
     let Ok(AdminResponse::Drives(drives)) = fleet.admin(AdminRequest::DriveList) else { panic!() };
-    assert_eq!(drives[0].state, "down");
+    assert_eq!(drives[0].state(), v1::DriveState::Down);
     let Ok(AdminResponse::Events(events)) = fleet.admin(AdminRequest::Events { after: 0, limit: 3 }) else {
         panic!()
     };
@@ -586,7 +587,10 @@ fn a_verify_request_is_forwarded_to_a_session() {
     let (mut fleet, branch) = Fleet::with_volume(3, 16);
     let request = proto::RequestId(5);
     let verify = || AdminRequest::VolumeVerify { name: "v".into(), request, repair: true };
-    assert!(matches!(fleet.admin(verify()), Ok(AdminResponse::Verification { status: None, .. })));
+    assert!(matches!(
+        fleet.admin(verify()),
+        Ok(AdminResponse::Verification(schema::v1::Verification { started: false, .. }))
+    ));
     fleet.until("a session", 5, |fleet| fleet.state.branches()[&branch].session.is_some());
     fleet.admin(verify()).unwrap();
     let node = fleet.state.branches()[&branch].session.unwrap().node;

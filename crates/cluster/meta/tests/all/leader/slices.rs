@@ -1,11 +1,12 @@
 //! A drive with several slices is one drive to administrators, and replicas do not move around within it.
 
 use crate::common::fleet::{Fleet, drive};
+use leader::AdminRequest;
 use meta::pools::{Media, PoolOp, PoolRequest};
-use meta::view::DriveView;
-use meta::{AdminRefusal, AdminRequest, AdminResponse, JobState};
+use meta::{AdminRefusal, AdminResponse, JobState};
 use proto::compat::Build;
 use proto::{DriveId, NodeId, Span};
+use schema::v1;
 
 const SLICED: DriveId = DriveId(0xabcd_0000);
 
@@ -28,7 +29,7 @@ fn fleet(slices: u8) -> Fleet {
     fleet
 }
 
-fn drives(fleet: &mut Fleet) -> Vec<DriveView> {
+fn drives(fleet: &mut Fleet) -> Vec<v1::Drive> {
     let Ok(AdminResponse::Drives(all)) = fleet.admin(AdminRequest::DriveList) else { panic!("no list") };
     all
 }
@@ -55,7 +56,7 @@ fn slices_are_listed_drained_and_removed_as_one_drive() {
     let list = drives(&mut fleet);
     let view = &list[3];
     assert_eq!((list.len(), fleet.status().drives, fleet.event_messages("DriveAdded").len()), (4, 4, 4));
-    assert_eq!((view.drive, view.capacity, view.replicas, view.slices.len()), (SLICED, 2 << 40, 4, 2));
+    assert_eq!((DriveId(view.id), view.capacity, view.replicas, view.slices.len()), (SLICED, 2 << 40, 4, 2));
 
     let remove = || AdminRequest::DriveRemove { drive: SLICED };
     assert!(matches!(fleet.admin(remove()), Err(AdminRefusal::HoldsReplicas { replicas: 4, .. })));
@@ -91,7 +92,7 @@ fn replicas_of_a_failed_slice_are_not_rebuilt_on_the_same_drive() {
     fleet.until("rebuilt", 300, |fleet| replicas(fleet)[1] == 0);
     assert_eq!(replicas(&fleet), [2, 0]);
     assert_eq!((fleet.health_codes(), fleet.status().drives_up), (vec!["DRIVE_DOWN".into()], 3));
-    assert_eq!(drives(&mut fleet)[3].state, "down");
+    assert_eq!(drives(&mut fleet)[3].state(), v1::DriveState::Down);
     assert!(fleet.event_messages("DriveDown")[0].contains(&SLICED.to_string()));
 }
 

@@ -4,8 +4,9 @@
 //! See `docs/internals/consistency.md#snapshots`.
 
 use crate::common::fleet::{Fleet, Purpose, drive};
-use meta::admin::{SnapshotName, SnapshotSpec};
-use meta::{AdminRefusal, AdminRequest, AdminResponse, Op, ServiceEvent, SnapshotState, Token};
+use leader::admin::{SnapshotName, SnapshotSpec};
+use leader::{AdminRequest, ServiceEvent, Token};
+use meta::{AdminRefusal, AdminResponse, Op, SnapshotState};
 use proto::control::SessionKind;
 use proto::{BranchId, Generation, NodeId, Span};
 use std::collections::BTreeMap;
@@ -30,11 +31,9 @@ fn take_response(fleet: &mut Fleet, token: Token) -> AdminResult {
 /// Returns the `volume@snapshot` names in a successful response, and checks that all are sealed.
 fn sealed(response: AdminResult) -> Vec<String> {
     match response {
-        Some(Ok(AdminResponse::Snapshots(all))) => all
-            .into_iter()
-            .inspect(|s| assert!(s.sealed))
-            .map(|s| format!("{}@{}", s.volume, s.name))
-            .collect(),
+        Some(Ok(AdminResponse::Snapshots(all))) => {
+            all.into_iter().inspect(|s| assert!(s.sealed)).map(|s| s.full_name).collect()
+        }
         other => panic!("{other:?}"),
     }
 }

@@ -4,16 +4,17 @@
 //! the volume changes meanwhile. The tests respond to the orders themselves, with synthetic usage figures.
 
 use crate::common::fleet::{Fleet, Purpose, clone_request, delete_request, drive, snapshot_request};
-use meta::admin::SnapshotName;
+use leader::AdminRequest;
+use leader::admin::SnapshotName;
 use meta::refusal::ObjectKind;
-use meta::view::SpaceView;
-use meta::{AdminRefusal, AdminRequest, AdminResponse};
+use meta::{AdminRefusal, AdminResponse};
 use proptest::prelude::*;
 use proto::control::MetaRequest;
 use proto::limits::EXTENT;
 use proto::message::{Usage, ViewUsage};
 use proto::space::{MeasureRequest, MeasureResult, MeasuredReplica, UsageTotals};
 use proto::{BranchId, ChunkIndex, Generation, NodeId, RequestId, Span};
+use schema::v1;
 use std::collections::{BTreeMap, BTreeSet};
 
 const REQUEST: u128 = 0xabc;
@@ -21,7 +22,7 @@ const REQUEST: u128 = 0xabc;
 const VOLUME_MIB: u64 = 80;
 
 /// Starts the measurement with id `request`, or polls it if it is already running.
-fn space(fleet: &mut Fleet, name: &str, request: u128) -> Result<SpaceView, AdminRefusal> {
+fn space(fleet: &mut Fleet, name: &str, request: u128) -> Result<v1::VolumeSpace, AdminRefusal> {
     let order = AdminRequest::VolumeSpace { name: name.into(), request: RequestId(request) };
     fleet.admin(order).map(|response| match response {
         AdminResponse::Space(view) => *view,
@@ -87,15 +88,15 @@ fn respond_to_all(fleet: &mut Fleet) {
 }
 
 /// Responds to all orders, and returns the result of the measurement with id `request`.
-fn finish(fleet: &mut Fleet, name: &str, request: u128) -> SpaceView {
+fn finish(fleet: &mut Fleet, name: &str, request: u128) -> v1::VolumeSpace {
     respond_to_all(fleet);
     space(fleet, name, request).expect("the measurement succeeds")
 }
 
 /// Computes the expected totals directly from the state.
-fn expected(fleet: &Fleet, name: &str) -> SpaceView {
+fn expected(fleet: &Fleet, name: &str) -> v1::VolumeSpace {
     let (volume, row) = fleet.state.volume_named(name).expect("the object exists");
-    let mut v = SpaceView { volume, name: name.into(), finished: true, ..SpaceView::default() };
+    let mut v = v1::VolumeSpace { name: name.into(), finished: true, ..v1::VolumeSpace::default() };
     v.size = fleet.state.branches()[&row.branch].geometry.size;
     let mut of_views: BTreeMap<(BranchId, Generation), (u64, u64)> = BTreeMap::new();
     for branch in fleet.state.branches_of(volume) {
@@ -119,11 +120,11 @@ fn expected(fleet: &Fleet, name: &str) -> SpaceView {
                     MeasureRequest { id, branch, retained: kept.clone(), has_volume, replicas: vec![] };
                 let u = usage(&order, &replica);
                 v.replicas += 1;
-                v.used_raw += u.total * EXTENT as u64;
-                v.reclaimable_raw += u.unreferenced * EXTENT as u64;
+                v.allocated_all += u.total * EXTENT as u64;
+                v.reclaimable_all += u.unreferenced * EXTENT as u64;
                 if at == 0 {
-                    v.head.referenced += u.head.referenced * EXTENT as u64;
-                    v.head.exclusive += u.head.exclusive * EXTENT as u64;
+                    v.referenced += u.head.referenced * EXTENT as u64;
+                    v.exclusive += u.head.exclusive * EXTENT as u64;
                     for view in u.views {
                         let sums = of_views.entry((branch, view.generation)).or_default();
                         sums.0 += view.referenced * EXTENT as u64;
@@ -137,25 +138,25 @@ fn expected(fleet: &Fleet, name: &str) -> SpaceView {
     for ((branch, generation), (referenced, exclusive)) in of_views {
         let name =
             fleet.state.snapshots().get(&(branch, generation)).filter(|s| !s.hidden).map(|s| s.name.clone());
-        let freed_on_delete = if name.is_some() { exclusive } else { 0 };
-        let (clones, required_by_volume) = (Vec::new(), false);
-        v.views.push(meta::view::ViewSpace {
-            name,
-            branch,
-            generation,
+        let freed_by_delete = if name.is_some() { exclusive } else { 0 };
+        let (clones, rollback_base) = (Vec::new(), false);
+        v.snapshots.push(v1::SnapshotSpace {
+            name: name.unwrap_or_default(),
+            branch: branch.0,
+            generation: generation.0,
             referenced,
             exclusive,
-            freed_on_delete,
+            freed_by_delete,
             clones,
-            required_by_volume,
+            rollback_base,
         });
     }
     v
 }
 
 /// Asserts equality, except for the single-copy totals, which depend on the replicas that the leader chose.
-fn assert_totals(mut found: SpaceView, expected: &SpaceView) {
-    (found.used, found.reclaimable) = (expected.used, expected.reclaimable);
+fn assert_totals(mut found: v1::VolumeSpace, expected: &v1::VolumeSpace) {
+    (found.allocated, found.reclaimable) = (expected.allocated, expected.reclaimable);
     assert_eq!(&found, expected);
 }
 
@@ -178,7 +179,7 @@ fn each_replica_is_counted_once_and_each_chunk_by_one_in_sync_replica() {
     let busy = fleet.measures.iter().filter(|(_, o)| o.replicas.iter().any(|r| r.count_views)).count();
     assert!(busy > 1, "the work is spread");
     let found = finish(&mut fleet, "v", REQUEST);
-    assert!(found.used * 2 < found.used_raw && found.reclaimable < found.reclaimable_raw);
+    assert!(found.allocated * 2 < found.allocated_all && found.reclaimable < found.reclaimable_all);
     assert_totals(found, &expected(&fleet, "v"));
 }
 
@@ -314,13 +315,13 @@ fn creating_or_deleting_a_snapshot_restarts_the_measurement() {
     space(&mut fleet, "v", REQUEST).unwrap();
     snapshot(&mut fleet, "v", "b");
     let found = finish(&mut fleet, "v", REQUEST);
-    assert_eq!(found.views.iter().map(|v| v.name.as_deref()).collect::<Vec<_>>(), [Some("a"), Some("b")]);
-    assert_totals(found, &SpaceView { restarts: 1, ..expected(&fleet, "v") });
+    assert_eq!(found.snapshots.iter().map(|v| &*v.name).collect::<Vec<_>>(), ["a", "b"]);
+    assert_totals(found, &v1::VolumeSpace { restarts: 1, ..expected(&fleet, "v") });
     space(&mut fleet, "v", 2).unwrap();
     delete_snapshot(&mut fleet, "v", "a");
     let found = finish(&mut fleet, "v", 2);
-    assert_eq!(found.views.len(), 1);
-    assert_totals(found, &SpaceView { restarts: 1, ..expected(&fleet, "v") });
+    assert_eq!(found.snapshots.len(), 1);
+    assert_totals(found, &v1::VolumeSpace { restarts: 1, ..expected(&fleet, "v") });
 }
 
 #[test]
@@ -340,15 +341,15 @@ fn earlier_branches_count_and_referenced_snapshots_free_nothing() {
     space(&mut fleet, "v", REQUEST).unwrap();
     let found = finish(&mut fleet, "v", REQUEST);
     let mut wanted = expected(&fleet, "v");
-    assert_eq!((wanted.chunks, wanted.views.len()), (10, 2));
-    wanted.parent = Some("v@a".into());
-    (wanted.views[0].required_by_volume, wanted.views[0].freed_on_delete) = (true, 0);
-    (wanted.views[1].clones, wanted.views[1].freed_on_delete) = (vec!["c".into()], 0);
+    assert_eq!((wanted.chunks, wanted.snapshots.len()), (10, 2));
+    wanted.parent = "v@a".into();
+    (wanted.snapshots[0].rollback_base, wanted.snapshots[0].freed_by_delete) = (true, 0);
+    (wanted.snapshots[1].clones, wanted.snapshots[1].freed_by_delete) = (vec!["c".into()], 0);
     assert_totals(found, &wanted);
     // Data that the clone inherits does not count toward the clone.
     space(&mut fleet, "c", 2).unwrap();
     let found = finish(&mut fleet, "c", 2);
-    assert_totals(found, &SpaceView { parent: Some("v@b".into()), ..expected(&fleet, "c") });
+    assert_totals(found, &v1::VolumeSpace { parent: "v@b".into(), ..expected(&fleet, "c") });
 }
 
 #[test]
@@ -442,8 +443,8 @@ proptest! {
         prop_assert_eq!(found.replicas + found.replicas_missing, 15);
         prop_assert!(partly || found.replicas_missing == 0 && found.chunks_missing == 0);
         // More snapshots may have been created since the measurement finished.
-        if found.replicas_missing == 0 && found.views.len() == wanted.views.len() {
-            assert_totals(found.clone(), &SpaceView { restarts: found.restarts, ..wanted });
+        if found.replicas_missing == 0 && found.snapshots.len() == wanted.snapshots.len() {
+            assert_totals(found.clone(), &v1::VolumeSpace { restarts: found.restarts, ..wanted });
         }
     }
 }

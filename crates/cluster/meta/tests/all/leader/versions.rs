@@ -2,8 +2,9 @@
 
 use crate::common::World;
 use crate::common::fleet::Fleet;
+use leader::AdminRequest;
 use meta::rows::LoadError;
-use meta::{AdminRefusal, AdminRequest, AdminResponse, MetaState, Op};
+use meta::{AdminRefusal, AdminResponse, MetaState, Op};
 use proto::compat::{Build, FeatureLevel};
 use proto::control::WatchUpdate;
 use proto::{ErrorCode, NodeId, Span};

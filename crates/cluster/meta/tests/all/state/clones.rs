@@ -6,16 +6,15 @@
 
 use crate::common::fleet::{Fleet, Purpose, snapshot_request};
 use crate::common::*;
-use meta::admin::SnapshotName;
+use leader::admin::SnapshotName;
+use leader::{AdminRequest, ServiceEvent};
 use meta::command::{Plan, SnapshotItem};
 use meta::refusal::ObjectKind;
-use meta::view::WaitFor;
-use meta::{
-    AdminRefusal, AdminRequest, AdminResponse, Class, Op, Phase, Response, ServiceEvent, SnapshotState,
-};
+use meta::{AdminRefusal, AdminResponse, Class, Op, Phase, Response, SnapshotState};
 use proptest::prelude::*;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, VolumeRef};
 use proto::{BranchId, DriveId, Epoch, ErrorCode, Generation, Level, NodeId, ProcessNumber, Span, VolumeId};
+use schema::v1::WaitFor;
 use std::collections::{BTreeMap, BTreeSet};
 
 const SIZE: u64 = 40 * MIB;

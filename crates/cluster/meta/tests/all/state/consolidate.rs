@@ -2,14 +2,15 @@
 
 use crate::common::fleet::{Fleet, Purpose, drive, snapshot_request};
 use crate::common::*;
-use meta::admin::SnapshotName;
+use leader::AdminRequest;
+use leader::admin::SnapshotName;
 use meta::command::SnapshotItem;
 use meta::model::{JobKind, PolicyId};
-use meta::view::WaitFor;
-use meta::{AdminRequest, JobState, Op};
+use meta::{JobState, Op};
 use proto::control::{JobBlocker, MetaRefusal, MetaRequest, MetaResponse};
 use proto::{BranchId, JobId, Level, NodeId, Span, VolumeId};
 use schedule::{Retention, Schedule};
+use schema::v1::WaitFor;
 
 const SIZE: u64 = 40 * MIB;
 

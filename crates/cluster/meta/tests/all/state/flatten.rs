@@ -3,11 +3,12 @@
 
 use crate::common::fleet::{Fleet, clone_request, snapshot_request};
 use crate::common::*;
+use leader::AdminRequest;
 use meta::refusal::ObjectKind;
-use meta::view::WaitFor;
-use meta::{AdminRefusal, AdminRequest, AdminResponse, JobState, Op};
+use meta::{AdminRefusal, AdminResponse, JobState, Op};
 use proto::control::{JobAssignment, JobBlocker, JobWork, MetaResponse};
 use proto::{BranchId, Generation, JobId, Level, Span, VolumeId};
+use schema::v1::WaitFor;
 
 const SIZE: u64 = 40 * MIB;
 

@@ -5,10 +5,11 @@
 
 use crate::common::fleet::Fleet;
 use crate::common::*;
+use leader::AdminRequest;
 use meta::command::SnapshotItem;
 use meta::model::{PolicyId, Quota};
 use meta::refusal::ObjectKind;
-use meta::{AdminRefusal, AdminRequest, AdminResponse, Op, Response};
+use meta::{AdminRefusal, AdminResponse, Op, Response};
 use proptest::prelude::*;
 use proto::{BranchId, ErrorCode, Generation, Span, VolumeId};
 use schedule::{Retention, Schedule};
@@ -273,9 +274,9 @@ fn the_leader_runs_due_slots_and_only_the_last_missed_one() {
     assert_eq!(slots.len(), 3);
     assert!(slots.iter().all(|s| s % 300_000 == 0) && slots[2] - slots[0] == 600_000, "{slots:?}");
     // The cluster has no leader for half an hour.
-    fleet.event(meta::ServiceEvent::LostLeader);
+    fleet.event(leader::ServiceEvent::LostLeader);
     fleet.now = fleet.now + Span::secs(1800);
-    fleet.event(meta::ServiceEvent::BecameLeader);
+    fleet.event(leader::ServiceEvent::BecameLeader);
     fleet.run(Span::secs(10));
     let after = policy_slots(&fleet, "v");
     assert_eq!(after.len(), 3);

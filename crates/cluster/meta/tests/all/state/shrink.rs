@@ -5,8 +5,9 @@
 
 use crate::common::fleet::{Fleet, snapshot_request};
 use crate::common::*;
-use meta::admin::ShrinkOptions;
-use meta::{AdminRefusal, AdminRequest, AdminResponse, JobState, Op};
+use leader::AdminRequest;
+use leader::admin::ShrinkOptions;
+use meta::{AdminRefusal, AdminResponse, JobState, Op};
 use proto::control::{JobAssignment, JobBlocker, JobWork, MetaRefusal, MetaResponse, SessionKind};
 use proto::{BranchId, Epoch, ErrorCode, Generation, Geometry, JobId, NodeId, Span, VolumeId};
 

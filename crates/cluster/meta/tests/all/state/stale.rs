@@ -2,14 +2,15 @@
 
 use crate::common::fleet::{Fleet, Purpose};
 use crate::common::*;
+use leader::AdminRequest;
 use meta::event::EventKind;
-use meta::stale::StalePlan;
-use meta::{AdminRefusal, AdminRequest, AdminResponse, Op};
+use meta::{AdminRefusal, AdminResponse, Op};
 use proto::MemberState::{InSync, Stale};
 use proto::control::{ChangeCause, MetaRefusal, MetaRequest, MetaResponse, SessionKind};
 use proto::{BranchId, ChunkIndex, ErrorCode, MemberState, NodeId, ProcessNumber, Span, VolumeId};
+use schema::v1;
 
-fn plan(world: &World, volume: VolumeId) -> StalePlan {
+fn plan(world: &World, volume: VolumeId) -> v1::StalePlan {
     world.state.stale_plan(volume).expect("there is a plan")
 }
 
@@ -68,7 +69,7 @@ fn most_recent_stale_replica_of_each_lost_chunk_is_accepted() {
     world.down(1);
     let shown = plan(&world, volume);
     let ranges: Vec<_> =
-        shown.ranges.iter().map(|r| (r.first.0, r.chunks, &*r.node, r.lost_nodes.join(""))).collect();
+        shown.ranges.iter().map(|r| (r.first, r.chunks, &*r.node_name, r.lost_nodes.join(""))).collect();
     assert_eq!(ranges, [(0, 1, "node-3", "node-1".to_owned()), (1, 1, "node-2", "node-1".to_owned())]);
     let since_ms = shown.ranges[0].stale_since_ms;
     assert!(since_ms.is_some() && since_ms < shown.ranges[1].stale_since_ms);
@@ -220,5 +221,5 @@ fn leader_refuses_while_an_in_sync_replica_may_be_reachable() {
         reason: "r".into(),
     };
     assert_eq!(fleet.admin(request), Ok(AdminResponse::Done));
-    assert_eq!(fleet.show("v").state, "degraded");
+    assert_eq!(fleet.show("v").state(), v1::VolumeState::Degraded);
 }

@@ -4,11 +4,12 @@
 
 use crate::common::fleet::{Fleet, clone_request, delete_request};
 use crate::common::*;
+use leader::AdminRequest;
 use meta::refusal::ObjectKind;
-use meta::view::WaitFor;
-use meta::{AdminRefusal, AdminRequest, AdminResponse, Op, Response, Setting};
+use meta::{AdminRefusal, AdminResponse, Op, Response, Setting};
 use proto::control::{MetaRefusal, MetaResponse, SessionKind};
 use proto::{ErrorCode, Generation, Span, VolumeId};
+use schema::v1::WaitFor;
 
 const SIZE: u64 = 40 * MIB;
 const DAY: u64 = 86_400_000;
@@ -200,7 +201,7 @@ fn orphans_are_listed_by_drive() {
     fleet.run(Span::secs(30));
     let all = orphans(&mut fleet);
     assert_eq!(all.len(), 1, "drives that are up have erased their replicas: {all:?}");
-    assert_eq!((all[0].state.as_str(), all[0].unknown), ("down", 0));
+    assert_eq!((&*all[0].state().to_string(), all[0].unknown), ("down", 0));
     assert!(all[0].to_erase > 0 && all[0].down_since_ms.is_some());
     fleet.start(2);
     fleet.run(Span::secs(30));

@@ -4,10 +4,9 @@
 //! messages for tests to inspect, and shortcuts for admin commands with a fixed placement.
 
 use super::{CLUSTER, DRIVE_SIZE, drive_of};
+use leader::{Service, ServiceEffect, ServiceEvent, Token};
 use meta::command::{Plan, SnapshotItem};
-use meta::{
-    Branch, Class, Command, MetaState, Op, Phase, Response, Service, ServiceEffect, ServiceEvent, Token,
-};
+use meta::{Branch, Class, Command, MetaState, Op, Phase, Response};
 use proto::control::health::Stall;
 use proto::control::{ChangeCause, ChunkChange, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{
@@ -146,7 +145,7 @@ impl Metad {
     }
 
     /// Sends an administrative request to the leader, and panics if it is refused.
-    pub fn admin(&mut self, request: meta::AdminRequest) -> meta::AdminResponse {
+    pub fn admin(&mut self, request: leader::AdminRequest) -> meta::AdminResponse {
         self.handle(ServiceEvent::Admin { token: Token(0), id: None, request });
         self.admin_response.take().unwrap()
     }

@@ -8,7 +8,7 @@ mod metad;
 
 pub use load::Load;
 
-use meta::ServiceEvent;
+use leader::ServiceEvent;
 use metad::Metad;
 use node::event::{DriveParams, Notice};
 use node::{Effect, Event, ExportError, ExportInfo, LinkId, Node, NodeParams};

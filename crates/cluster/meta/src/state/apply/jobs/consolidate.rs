@@ -25,13 +25,14 @@ impl MetaState {
         true
     }
 
-    pub(crate) fn is_consolidating(&self, branch: BranchId) -> bool {
+    /// Returns whether a consolidation is running on the branch.
+    pub fn is_consolidating(&self, branch: BranchId) -> bool {
         self.running_job(branch)
             .is_some_and(|job| matches!(self.jobs[&job].kind, JobKind::Consolidate { .. }))
     }
 
     /// Returns whether the branch is being consolidated onto a view that has since been deleted.
-    pub(crate) fn has_obsolete_consolidation(&self, branch: BranchId) -> bool {
+    pub fn has_obsolete_consolidation(&self, branch: BranchId) -> bool {
         self.running_job(branch).is_some_and(|job| match self.jobs[&job].kind {
             JobKind::Consolidate { onto: Some(onto) } => {
                 !self.retained(onto.branch).contains(onto.generation)

@@ -12,8 +12,7 @@ mod consolidate;
 mod moves;
 pub(super) mod shrink;
 
-use crate::api::admin::AdminResponse;
-use crate::api::answer::Response;
+use crate::api::answer::{AdminResponse, Response};
 use crate::api::command::Op;
 use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::state::MetaState;
@@ -100,7 +99,7 @@ impl MetaState {
         if row.state != JobState::Running {
             return Err(AdminRefusal::JobFinished {
                 name: job.to_string(),
-                state: row.state.as_str().to_owned(),
+                state: row.state.to_api().to_string(),
             });
         }
         match row.kind {

@@ -21,17 +21,18 @@ use proto::{BranchId, DriveId, JobId};
 
 impl JobKind {
     /// Returns whether the job moves replicas of many branches, rather than working on one branch.
-    pub(crate) fn is_move(self) -> bool {
+    pub fn is_move(self) -> bool {
         !matches!(self, JobKind::Flatten | JobKind::Consolidate { .. } | JobKind::Shrink { .. })
     }
 }
 
 impl MetaState {
-    pub(crate) fn running_move(&self, kind: JobKind) -> Option<JobId> {
+    /// Returns the running job of this kind, among those that move replicas.
+    pub fn running_move(&self, kind: JobKind) -> Option<JobId> {
         self.index.moves.iter().copied().find(|j| self.jobs[j].kind == kind)
     }
     /// Returns the drives that the job empties. A balance job has none.
-    pub(crate) fn drained_drives(&self, kind: JobKind) -> Vec<DriveId> {
+    pub fn drained_drives(&self, kind: JobKind) -> Vec<DriveId> {
         match kind {
             JobKind::DrainNode { node } => {
                 self.drives.iter().filter(|(_, d)| d.node == node).map(|(d, _)| *d).collect()
@@ -43,7 +44,7 @@ impl MetaState {
         }
     }
     /// Returns the number of replicas that the job has yet to move. A balance job has none.
-    pub(crate) fn replicas_to_move(&self, kind: JobKind) -> u64 {
+    pub fn replicas_to_move(&self, kind: JobKind) -> u64 {
         let drained: u64 = self.drained_drives(kind).into_iter().map(|d| self.replicas_on(d)).sum();
         drained + self.replicas_to_relocate(kind)
     }

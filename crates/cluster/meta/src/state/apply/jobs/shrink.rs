@@ -15,7 +15,7 @@
 //!
 //! See `docs/internals/consistency.md#resizing`.
 
-use crate::api::admin::AdminResponse;
+use crate::api::answer::AdminResponse;
 use crate::api::refusal::AdminRefusal;
 use crate::api::validate::check_size;
 use crate::state::MetaState;
@@ -128,7 +128,7 @@ impl MetaState {
     }
 
     /// Returns the branch's running shrink job, if any.
-    pub(crate) fn shrinking(&self, branch: BranchId) -> Option<JobId> {
+    pub fn shrinking(&self, branch: BranchId) -> Option<JobId> {
         let job = self.running_job(branch)?;
         matches!(self.jobs[&job].kind, JobKind::Shrink { .. }).then_some(job)
     }
@@ -143,12 +143,12 @@ impl MetaState {
     }
     pub(crate) fn job_in_progress(&self, job: JobId) -> AdminRefusal {
         let row = &self.jobs[&job];
-        let (kind, name) = (row.kind.as_str().to_owned(), self.branch_name(row.branch));
+        let (kind, name) = (row.kind.to_api().to_string(), self.branch_name(row.branch));
         AdminRefusal::JobInProgress { name, job: job.to_string(), kind }
     }
 
     /// Returns the description of the running job for the branch's session.
-    pub(crate) fn job_order(&self, branch: BranchId) -> Option<JobAssignment> {
+    pub fn job_order(&self, branch: BranchId) -> Option<JobAssignment> {
         let job = self.running_job(branch)?;
         let work = match self.jobs[&job].kind {
             JobKind::Flatten => JobWork::Flatten,

@@ -1,0 +1,88 @@
+//! Dry runs: administrative requests whose commands are applied to a copy of the state instead of being
+//! proposed.
+//!
+//! A dry run takes the same path as a real request until its command is submitted, so it meets the same
+//! checks, and a new kind of request needs no code here. A seal is assumed to succeed.
+
+use crate::service::{Proposal, Service, Token};
+use meta::answer::Response;
+use meta::command::Command;
+use meta::{AdminResponse, MetaState};
+use proto::{LogIndex, RequestId};
+use std::collections::{BTreeMap, VecDeque};
+
+/// The number of commands that are remembered for later requests of their dry runs.
+const COMMANDS_MAX: usize = 256;
+
+/// Identifies one request of a dry run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Origin {
+    run: RequestId,
+    request: Option<RequestId>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct DryRuns {
+    /// The requests that await a response.
+    open: BTreeMap<Token, Origin>,
+    /// The commands that recent dry runs would have proposed, oldest first.
+    commands: VecDeque<(Origin, Command)>,
+    /// The requests whose last command has yet to be evaluated.
+    due: Vec<(Token, Proposal)>,
+}
+
+impl DryRuns {
+    pub(crate) fn begin(&mut self, token: Token, run: RequestId, request: Option<RequestId>) {
+        let origin = Origin { run, request };
+        // A retry must not conflict with its own first attempt.
+        self.commands.retain(|(earlier, _)| request.is_none() || *earlier != origin);
+        self.open.insert(token, origin);
+    }
+
+    pub(crate) fn end(&mut self, token: Token) {
+        self.open.remove(&token);
+    }
+
+    pub(crate) fn contains(&self, token: Token) -> bool {
+        self.open.contains_key(&token)
+    }
+
+    /// Records a command of the request. With `proposal`, its result becomes the request's response.
+    pub(crate) fn record(&mut self, token: Token, command: Command, proposal: Option<Proposal>) {
+        if self.commands.len() == COMMANDS_MAX {
+            self.commands.pop_front();
+        }
+        self.commands.push_back((self.open[&token], command));
+        self.due.extend(proposal.map(|proposal| (token, proposal)));
+    }
+
+    /// Returns `state` as the request's dry run would leave it, and the result of the request's last command.
+    pub(crate) fn evaluate(&self, token: Token, state: &MetaState) -> (MetaState, Option<Response>) {
+        let (mut copy, mut result) = (state.clone(), None);
+        let own = self.open.get(&token);
+        for (origin, command) in self.commands.iter().filter(|(o, _)| own.is_some_and(|own| own.run == o.run))
+        {
+            let response = copy.apply(LogIndex(copy.applied().0 + 1), command).response;
+            if let Response::Admin(Ok(AdminResponse::SnapshotsStarted { keys })) = &response {
+                copy.assume_sealed(command.at_ms, keys.iter().map(|(branch, _)| *branch));
+            }
+            if own == Some(origin) {
+                result = Some(response);
+            }
+        }
+        (copy, result)
+    }
+}
+
+impl Service {
+    /// Delivers the results of the commands that dry runs have submitted.
+    pub(crate) fn finish_dry_runs(&mut self, state: &MetaState) {
+        while let Some((token, proposal)) = self.dry_runs.due.pop() {
+            match self.dry_runs.evaluate(token, state).1 {
+                Some(refused @ Response::Admin(Err(_))) => self.applied(state, proposal, refused),
+                Some(_) => self.applied(state, proposal, Response::Admin(Ok(AdminResponse::DryRunPassed))),
+                None => self.failed(proposal),
+            }
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! The logic that runs on the Raft leader.
+//!
+//! [`Service`] performs no I/O. It only reads the replicated state, and changes it by proposing commands. Its own
+//! state (heartbeats, timers, queued requests) is volatile, and a new leader rebuilds it.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `service`, `requests` | the event loop, and translating requests into commands |
+//! | `scope` | confining callers to their project or their volumes |
+//! | `liveness`, `corruption` | conclusions drawn from heartbeats |
+//! | `clocks` | the uptime, and checking the wall clock |
+//! | `watch`, `limits` | pushing changes to nodes |
+//! | `planner` | placement, healing, draining and balancing |
+//! | `pacing` | the share of the time that resyncs get |
+//! | `snapshot`, `clone`, `space` | requests that take several steps |
+//! | `pools` | checking that a move fits |
+//! | `verify` | comparisons of replicas |
+//! | `consolidate` | freeing the hidden layers that rollbacks leave behind |
+//! | `closing` | requests that wait for a guest or node that has just stopped |
+//! | `policy`, `trash` | actions triggered by the passing of time |
+//! | `recovery` | requesting drive inventories after a metadata restore |
+//! | `stale` | checking that replicas are lost, before a stale one is accepted |
+//! | `status` | read-only views and health checks |
+
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
+
+pub mod admin;
+mod catalog;
+mod clocks;
+mod clone;
+mod closing;
+mod consolidate;
+mod corruption;
+mod dry_run;
+mod limits;
+mod liveness;
+mod pacing;
+mod planner;
+mod policy;
+mod pools;
+mod recovery;
+mod requests;
+mod scope;
+pub mod service;
+mod snapshot;
+mod space;
+mod stale;
+mod status;
+mod trash;
+mod verify;
+mod watch;
+
+pub use admin::AdminRequest;
+pub use planner::placement;
+pub use service::{Caller, Proposal, Service, ServiceEffect, ServiceEvent, Token};
+pub use status::reports::state_dir_check;

@@ -1,0 +1,249 @@
+//! Chooses the moves of a balance job, from the usage and the number of replicas of each drive.
+//!
+//! There are two kinds of move. Both stay within a pool, and either keep a chunk on a copyset or stay within
+//! one node.
+//!
+//! - A *move for space* takes a large replica to a drive that is clearly emptier afterwards than the source
+//!   was before. Each one lowers the higher of two fill levels, so these moves come to an end, and the
+//!   opposite move is possible only after guests have changed the levels by twice the margin.
+//! - A *move for count* evens out the number of replicas per byte of capacity, which spreads the I/O and the
+//!   future growth of thin volumes. It never makes the target so full that a move for space would undo it.
+//!
+//! A replica moves between the slices of one drive only for space, and only off a slice that is filling up.
+
+use crate::planner::placement::Candidate;
+use crate::planner::relocate::placer_in;
+use crate::service::Service;
+use meta::MetaState;
+use meta::chunks::is_healthy;
+use meta::pools::Placement;
+use proto::control::{LARGEST_REPLICAS_MAX, ReplicaSize};
+use proto::{BranchId, ChunkIndex, Configuration, DriveId, NodeId};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// One percent of a drive's capacity. Fill levels are in millionths.
+const PERCENT: u64 = 10_000;
+/// After a move for space, the target is at least this much emptier than the source was.
+const MARGIN: u64 = 5 * PERCENT;
+/// An automatic job starts only for a drive that is at least this full. An emptier one is in no danger.
+const START_FILL: u64 = 40 * PERCENT;
+/// The margin of the move that justifies an automatic job. It exceeds `MARGIN`, so that the next job does not
+/// start as soon as one has ended.
+const START_MARGIN: u64 = 10 * PERCENT;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct ReplicaMove {
+    pub branch: BranchId,
+    pub chunk: ChunkIndex,
+    pub from: DriveId,
+    pub to: DriveId,
+}
+
+/// A drive in service, including the effect of the moves chosen so far.
+#[derive(Clone, Copy)]
+struct Load<'a> {
+    drive: DriveId,
+    /// The drive of which this is a slice, or else `drive`.
+    whole: DriveId,
+    node: NodeId,
+    capacity: u64,
+    used: u64,
+    replicas: u64,
+    largest: &'a [ReplicaSize],
+    accepts_replicas: bool,
+}
+
+impl Load<'_> {
+    /// Returns the fill level that the drive has with `used` bytes.
+    fn fill_at(&self, used: u64) -> u64 {
+        let fill = u128::from(used) * u128::from(100 * PERCENT) / u128::from(self.capacity.max(1));
+        u64::try_from(fill).unwrap_or(u64::MAX).min(200 * PERCENT)
+    }
+
+    fn fill_with(&self, more: u64) -> u64 {
+        self.fill_at(self.used.saturating_add(more))
+    }
+
+    /// Returns the capacity per replica if the drive had `more` additional replicas.
+    fn share_with(&self, more: u64) -> u64 {
+        self.capacity / (self.replicas + more + 1)
+    }
+
+    /// Returns the reported size of a replica, or else the most that an unreported one is likely to have.
+    fn size_of(&self, branch: BranchId, chunk: ChunkIndex) -> u64 {
+        let reported = self.largest.iter().find(|size| (size.branch, size.chunk) == (branch, chunk));
+        reported.or(self.largest.get(LARGEST_REPLICAS_MAX - 1)).map_or(0, |size| size.bytes)
+    }
+}
+
+/// One round of choosing moves.
+pub(super) struct Loads<'a> {
+    service: &'a Service,
+    state: &'a MetaState,
+    drives: BTreeMap<DriveId, Load<'a>>,
+    /// The copysets for each placement and number of copies, computed on demand.
+    sets: BTreeMap<(Placement, u8), BTreeSet<Vec<NodeId>>>,
+    chosen: Vec<ReplicaMove>,
+}
+
+impl<'a> Loads<'a> {
+    pub fn of(service: &'a Service, state: &'a MetaState) -> Loads<'a> {
+        let targets: BTreeSet<DriveId> = service.candidates(state, 1).iter().map(|c| c.drive).collect();
+        let load = |id: &DriveId| {
+            let row = &state.drives()[id];
+            let in_service = !state.drive_down(*id) && !row.retired && !state.nodes()[&row.node].drain;
+            let status =
+                service.liveness.drive(row.node, *id).filter(|status| in_service && status.serving)?;
+            let load = Load {
+                drive: *id,
+                whole: state.whole_drive(*id),
+                node: row.node,
+                capacity: status.capacity,
+                used: status.used,
+                replicas: state.replicas_on(*id),
+                largest: &status.largest,
+                accepts_replicas: targets.contains(id),
+            };
+            Some((*id, load))
+        };
+        let drives = state.drives().keys().filter_map(load).collect();
+        Loads { service, state, drives, sets: BTreeMap::new(), chosen: Vec::new() }
+    }
+
+    pub fn chosen(&self) -> &[ReplicaMove] {
+        &self.chosen
+    }
+
+    /// Returns whether a drive is filling up although another one could clearly relieve it.
+    pub fn needs_balancing(mut self) -> bool {
+        self.choose_large(START_FILL, START_MARGIN, 1);
+        !self.chosen.is_empty()
+    }
+
+    /// Chooses moves for space, until there are `max` moves in all.
+    pub fn choose_for_space(&mut self, max: usize) {
+        self.choose_large(0, MARGIN, max);
+    }
+
+    /// Chooses moves of large replicas from the drives that are at least `min_fill` full.
+    fn choose_large(&mut self, min_fill: u64, margin: u64, max: usize) {
+        let emptiest = self.drives.values().map(|load| load.fill_with(0)).min().unwrap_or(0);
+        let min_fill = min_fill.max(emptiest + margin);
+        let sources = self.drives.values().filter(|load| load.fill_with(0) >= min_fill);
+        let mut untried: BTreeMap<DriveId, &[ReplicaSize]> =
+            sources.map(|load| (load.drive, load.largest)).collect();
+        // Each move starts from the drive that is the fullest by then. Otherwise one drive could give away so much
+        // that it has to take replicas from the others later.
+        while self.chosen.len() < max {
+            let fullest =
+                untried.iter_mut().map(|(drive, sizes)| (self.drives[drive].fill_with(0), *drive, sizes));
+            let Some((fill, drive, sizes)) = fullest.max_by_key(|(fill, ..)| *fill) else { return };
+            let Some(&ReplicaSize { branch, chunk, bytes }) = sizes.split_off_first() else {
+                untried.remove(&drive);
+                continue;
+            };
+            if let Some(config) = self.state.configuration(branch, chunk) {
+                let whole = self.drives[&drive].whole;
+                let rank = |target: &Load| {
+                    let is_useful = target.whole != whole || fill >= START_FILL;
+                    fill.checked_sub(target.fill_with(bytes) + margin).filter(|_| is_useful)
+                };
+                self.try_move((branch, chunk), &config, drive, bytes, rank);
+            }
+        }
+    }
+
+    /// Chooses moves for count among the chunks of one branch, until there are `max` moves in all.
+    pub fn choose_for_count(&mut self, branch: BranchId, max: usize) {
+        let Some(chunks) = self.state.chunks(branch) else { return };
+        for (chunk, config) in (0..chunks.pages()).flat_map(|page| chunks.page(page)) {
+            if self.chosen.len() >= max {
+                return;
+            }
+            let members = config.members.iter().filter_map(|member| self.drives.get(&member.location.drive));
+            let mut sources: Vec<Load> = members.copied().collect();
+            sources.sort_by_key(|load| (load.share_with(0), load.drive));
+            for source in sources {
+                let bytes = source.size_of(branch, chunk);
+                let fill_max = source.fill_at(source.used.saturating_sub(bytes)) + MARGIN;
+                let rank = |target: &Load| {
+                    // The target must still be 25% better off afterwards, or the opposite move would qualify.
+                    let share = target.share_with(1);
+                    (share / 5 > source.share_with(0) / 4 && target.fill_with(bytes) < fill_max)
+                        .then_some(share)
+                        .filter(|_| target.whole != source.whole)
+                };
+                self.try_move((branch, chunk), &config, source.drive, bytes, rank);
+            }
+        }
+    }
+
+    /// Moves the chunk's replica on `from` to the drive with the highest `rank`, if there is one. A drive
+    /// without a rank is not a worthwhile target.
+    fn try_move(
+        &mut self,
+        (branch, chunk): (BranchId, ChunkIndex),
+        config: &Configuration,
+        from: DriveId,
+        bytes: u64,
+        rank: impl Fn(&Load) -> Option<u64>,
+    ) {
+        let balance = &self.service.planner.balance;
+        let copies = self.state.branches()[&branch].class.copies;
+        let taken = self.chosen.iter().any(|other| (other.branch, other.chunk) == (branch, chunk));
+        let movable =
+            is_healthy(config, copies) && config.member(from).is_some() && !self.state.is_frozen(branch);
+        if taken || !movable || balance.may_overstate(from) {
+            return;
+        }
+        let (state, drives) = (self.state, &self.drives);
+        let placement = state.branch_placement(branch);
+        let entry = self.sets.entry((placement.clone(), copies));
+        let sets = &*entry.or_insert_with(|| copysets(state, drives, &placement, copies));
+        let fits = |target: &Load| {
+            let others = config.members.iter().filter(|member| member.location.drive != from);
+            let mut set: Vec<NodeId> =
+                others.map(|member| member.location.node).chain([target.node]).collect();
+            set.sort_unstable();
+            config.member(target.drive).is_none()
+                && state.pool_of(target.drive) == state.pool_of(from)
+                && state.allows(&placement, target.drive)
+                && !balance.has_left(branch, chunk, target.drive)
+                && (target.node == drives[&from].node || sets.contains(&set))
+        };
+        let ranked =
+            drives.values().filter(|load| load.accepts_replicas).filter_map(|load| Some((rank(load)?, load)));
+        let best =
+            ranked.filter(|(_, load)| fits(load)).max_by_key(|(rank, load)| (*rank, Reverse(load.drive)));
+        // Waiting for the best target is cheaper than moving the replica twice.
+        let Some(to) = best.map(|(_, load)| load.drive).filter(|to| !balance.may_understate(*to)) else {
+            return;
+        };
+        self.drives.entry(from).and_modify(|load| {
+            (load.used, load.replicas) = (load.used.saturating_sub(bytes), load.replicas.saturating_sub(1));
+        });
+        self.drives.entry(to).and_modify(|load| {
+            (load.used, load.replicas) = (load.used.saturating_add(bytes), load.replicas + 1);
+        });
+        self.chosen.push(ReplicaMove { branch, chunk, from, to });
+    }
+}
+
+/// Returns the copysets of the placement's drives in service. Full drives take part, because the other replicas of a chunk
+/// stay where they are, and they are likely to be on full drives too.
+fn copysets(
+    state: &MetaState,
+    drives: &BTreeMap<DriveId, Load>,
+    placement: &Placement,
+    copies: u8,
+) -> BTreeSet<Vec<NodeId>> {
+    let candidate = |load: &Load| Candidate {
+        drive: load.drive,
+        node: load.node,
+        zone: state.nodes()[&load.node].zone.clone(),
+        free: load.capacity.saturating_sub(load.used),
+        load: load.replicas,
+    };
+    placer_in(state, placement, drives.values().map(candidate).collect()).copysets(copies)
+}

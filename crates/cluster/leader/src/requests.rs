@@ -1,0 +1,687 @@
+//! Handles requests from nodes and administrators.
+//!
+//! A read is answered directly from the state. Any other request is translated into a command: names are
+//! resolved to IDs, and drives are chosen for new chunks. The command is validated again when it is applied,
+//! because the state may have changed by then.
+
+use crate::admin::{AdminRequest, ShrinkOptions, SnapshotName};
+use crate::catalog;
+use crate::closing::Arrival;
+use crate::liveness::LastHeartbeat;
+use crate::planner::placement::Candidate;
+use crate::planner::relocate::placer_in;
+use crate::scope::Scope;
+use crate::service::{Service, Token};
+use meta::answer::Response;
+use meta::catalog::{Config, Contents};
+use meta::chunks::Chunks;
+use meta::command::{Op, Plan, Replacement};
+use meta::model::{Class, Phase};
+use meta::pools::Placement;
+use meta::refusal::{AdminRefusal, ObjectKind};
+use meta::settings::Setting;
+use meta::validate::{check_chunk_shift, check_copies, check_size};
+use meta::{AdminResponse, MetaState};
+use proto::control::{
+    MetaRefusal, MetaRequest, MetaResponse, SessionKind, StoredReplica, VolumeRef, VolumeSummary, WatchUpdate,
+};
+use proto::keys::DataKeyId;
+use proto::limits::CHUNK_SHIFT_DEFAULT;
+use proto::{BranchId, DriveId, Generation, Geometry, NodeId, VolumeId};
+
+impl Service {
+    pub(crate) fn node_request(
+        &mut self,
+        state: &MetaState,
+        from: NodeId,
+        token: Token,
+        request: MetaRequest,
+    ) {
+        let refused = match &request {
+            _ if !self.leader => Some(MetaResponse::Unavailable),
+            // Granting an epoch to the wrong shard would fence the session that the right one may be running.
+            MetaRequest::Attach { volume, shard: Some(shard), .. }
+                if state.resolve(volume).is_some_and(|branch| !shard.owns(branch)) =>
+            {
+                state.resolve(volume).map(|branch| MetaResponse::Refused(MetaRefusal::OtherShard { branch }))
+            }
+            MetaRequest::Attach { volume, .. } if is_frozen(state, volume) => {
+                Some(MetaResponse::Refused(MetaRefusal::Frozen))
+            }
+            MetaRequest::Attach { volume, kind: SessionKind::Guest, keys, .. } => {
+                let needed = state.resolve(volume).and_then(|branch| state.keys_to_read(branch));
+                let is_held = |key: &DataKeyId| keys.iter().flatten().any(|held| held == key);
+                let needed = needed.filter(|needed| !needed.values().all(is_held));
+                needed.map(|keys| MetaResponse::Refused(MetaRefusal::KeysNeeded { keys }))
+            }
+            // After a restore, respond as if there were no leader, so that a running session keeps serving.
+            r if session_branch(r).is_some_and(|b| state.is_withheld(b)) => Some(MetaResponse::Unavailable),
+            _ => None,
+        };
+        match refused {
+            Some(response) => self.respond_to_node(token, response),
+            None => self.dispatch_node_request(state, from, token, request),
+        }
+    }
+
+    fn heartbeat(&mut self, state: &MetaState, from: NodeId, request: MetaRequest) -> MetaResponse {
+        let MetaRequest::Heartbeat {
+            node,
+            process,
+            drives,
+            reachable,
+            sessions,
+            stalls,
+            state_dir,
+            rebuild_cost,
+        } = request
+        else {
+            unreachable!("the caller matched the variant")
+        };
+        // A superseded process reacts by registering again, and that refusal tells its operator the reason.
+        if node != from || state.nodes().get(&node).is_none_or(|row| process < row.process) {
+            return MetaResponse::Refused(MetaRefusal::UnknownNode);
+        }
+        let missing = drives.iter().any(|d| state.may_be_added_since(d.drive));
+        let removed = drives.iter().map(|d| d.drive).find(|d| state.was_removed(*d));
+        let now = self.now;
+        self.resyncs.observe(now, state);
+        self.resyncs.record_heartbeat(state, &sessions);
+        self.pace_rebuilds(state, node, rebuild_cost);
+        self.note_corruption(&drives);
+        self.note_uncompared(&drives);
+        let reaches = reachable.into_iter().collect();
+        let heartbeat = LastHeartbeat { at: now, process, drives, reaches, sessions, stalls, state_dir };
+        self.liveness.record_heartbeat(node, heartbeat);
+        match removed {
+            // This makes the node close the drive.
+            Some(drive) => MetaResponse::Refused(MetaRefusal::Removed { drive }),
+            // This makes the node register the drive again.
+            None if missing => MetaResponse::Refused(MetaRefusal::UnknownDrive),
+            None => MetaResponse::Ok,
+        }
+    }
+
+    #[expect(clippy::too_many_lines, reason = "one arm per request")]
+    fn dispatch_node_request(&mut self, state: &MetaState, from: NodeId, token: Token, request: MetaRequest) {
+        match request {
+            MetaRequest::Heartbeat { .. } => {
+                let response = self.heartbeat(state, from, request);
+                self.respond_to_node(token, response);
+            }
+            MetaRequest::Attach {
+                request, volume, node, process, kind, force, resume_epoch: after, ..
+            } => {
+                let branch = state.resolve(&volume);
+                let holder_unreachable = self.is_holder_unreachable(state, branch);
+                let guest_seen = branch.and_then(|branch| self.guest_last_seen(state, branch));
+                let op = Op::Attach { volume, node, process, kind, force, holder_unreachable, after };
+                self.propose_attach(token, request, op, guest_seen.map(|at| self.now.since(at)));
+            }
+            MetaRequest::Stopped { node, process } => {
+                self.propose_for_node(token, None, Op::NodeStopped { node, process })
+            }
+            MetaRequest::Propose { branch, epoch, changes } => {
+                self.propose_for_node(token, None, Op::Propose { branch, epoch, changes });
+            }
+            MetaRequest::Chunks { branch, chunks, .. } => {
+                self.respond_to_node(token, state.current_configurations(branch, chunks))
+            }
+            MetaRequest::Views { branch, .. } => self.respond_to_node(token, state.current_views(branch)),
+            MetaRequest::Sealed { branch, epoch, generation } => {
+                let after_abort =
+                    state.branches().get(&branch).is_some_and(|b| b.is_left_unsealed(generation));
+                let op = match after_abort {
+                    true => Op::AbortedSealFlushed { branch, epoch, generation },
+                    false => Op::Sealed { branch, epoch, generation },
+                };
+                self.propose_for_node(token, None, op);
+            }
+            // An acknowledgement that clears nothing needs no command. If a list is still pending, it is sent
+            // again.
+            MetaRequest::RetentionStored { drive, branch, index }
+                if state.acks_pending_list(drive, branch, index) =>
+            {
+                self.propose_for_node(token, None, Op::RetentionListAcked { drive, branch, index });
+            }
+            MetaRequest::RetentionStored { .. } => self.respond_to_node(token, MetaResponse::Ok),
+            MetaRequest::Detach { .. }
+            | MetaRequest::HandOver { .. }
+            | MetaRequest::WritesLost { .. }
+            | MetaRequest::Flattened { .. }
+            | MetaRequest::Shrunk { .. } => self.propose_for_node(token, None, session_command(request)),
+            MetaRequest::ReserveSpace { branch, job, bytes } => {
+                let response = self.reserve_space(state, branch, job, bytes);
+                self.respond_to_node(token, response);
+            }
+            MetaRequest::Snapshot { volume, snapshot } => {
+                self.respond_to_node(token, state.find_snapshot(&volume, &snapshot));
+            }
+            MetaRequest::Created { branch, epoch, placement, failed } => {
+                let replacements = self.replacements(state, branch, &failed);
+                let op = Op::Created { branch, epoch, placement, failed, replacements };
+                self.propose_for_node(token, None, op);
+            }
+            MetaRequest::DriveMounted { node, drive, mounts, capacity, replicas, path } => {
+                let unknown = count_unknown(state, drive, &replicas);
+                let orphans = replicas.into_iter().filter(|r| state.is_orphan(drive, r)).collect();
+                let op = Op::DriveMounted { node, drive, mounts, capacity, path, orphans, unknown };
+                self.propose_for_node(token, None, op);
+            }
+            MetaRequest::Deleted { drive, replicas } => {
+                self.propose_for_node(token, None, Op::ReplicasDeleted { drive, replicas });
+            }
+            MetaRequest::Corruption { request, branch, corruption } => {
+                let op = Op::CorruptionReported { branch, report: corruption };
+                self.propose_for_node(token, Some(request), op);
+            }
+            MetaRequest::Inventory { branches, .. } if !branches.iter().all(|b| b.geometry.is_valid()) => {
+                // A correct blockd never sends this. Reject it here, because a log entry cannot be taken
+                // back.
+                self.respond_to_node(token, MetaResponse::Refused(MetaRefusal::UnknownDrive));
+            }
+            MetaRequest::Inventory { node, drive, min_epoch: from, mounts, part, parts, branches } => {
+                let op = Op::Inventory { node, drive, from, mounts, part, parts, branches };
+                self.propose_for_node(token, None, op);
+            }
+            MetaRequest::Verification { node, request, status } => {
+                self.verification_reported(state, node, request, status);
+                self.respond_to_node(token, MetaResponse::Ok);
+            }
+            MetaRequest::Measured { node, measured } => self.measured(token, (from, node), &measured),
+            // Only the I/O layer can unwrap keys, and it does not pass this request on.
+            MetaRequest::Unlock { .. } => self.respond_to_node(token, MetaResponse::Unavailable),
+            MetaRequest::Volumes { name } => {
+                self.respond_to_node(token, MetaResponse::Volumes(summaries(state, name.as_deref())));
+            }
+        }
+    }
+
+    /// Returns whether no live node reaches the node that holds the branch's session. A new leader returns
+    /// false until it has listened for a full heartbeat timeout.
+    fn is_holder_unreachable(&self, state: &MetaState, branch: Option<BranchId>) -> bool {
+        let session = branch.and_then(|b| state.branches().get(&b)).and_then(|b| b.session);
+        let silent =
+            |node| self.has_listened_full_period(state) && !self.liveness.is_reached(self.now, state, node);
+        session.is_none_or(|s| silent(s.node))
+    }
+
+    /// Chooses other drives for the uncreated chunks that were placed on a failed drive.
+    fn replacements(&self, state: &MetaState, branch: BranchId, failed: &[DriveId]) -> Vec<Replacement> {
+        let (Some(row), Some(chunks)) = (state.branches().get(&branch), state.chunks(branch)) else {
+            return Vec::new();
+        };
+        if failed.is_empty() {
+            return Vec::new();
+        }
+        let candidates =
+            self.candidates(state, 1).into_iter().filter(|c| !failed.contains(&c.drive)).collect();
+        let mut placer = placer_in(state, &state.placement(row.volume), candidates);
+        let mut out = Vec::new();
+        for (chunk, c) in chunks.iter_unhealthy().filter(|(_, c)| c.number.0 == 0) {
+            let mut drives: Vec<DriveId> =
+                c.members.iter().map(|m| m.location.drive).filter(|d| !failed.contains(d)).collect();
+            if drives.len() == c.members.len() {
+                continue;
+            }
+            while drives.len() < usize::from(row.class.copies) {
+                let (nodes, zones) = nodes_and_zones(state, &drives);
+                let Some(d) = placer.place_replica(row.class.copies, &nodes, &zones, failed) else { break };
+                drives.push(d);
+            }
+            if drives.len() == usize::from(row.class.copies) {
+                out.push(Replacement { chunk, drives });
+            }
+        }
+        out
+    }
+
+    /// Returns the drives that can accept `replicas` new replicas now.
+    pub(crate) fn candidates(&self, state: &MetaState, replicas: u32) -> Vec<Candidate> {
+        self.drives_with_space(state, replicas, false)
+    }
+
+    /// Returns the drives in service that have space for `replicas` new replicas, among those that are `down`
+    /// or else among those that are up.
+    pub(crate) fn drives_with_space(&self, state: &MetaState, replicas: u32, down: bool) -> Vec<Candidate> {
+        let usable =
+            state.drives().iter().filter(|(id, d)| state.drive_down(**id) == down && state.is_in_service(d));
+        usable
+            .filter(|(id, _)| !state.has_faulty_sibling(**id))
+            .filter_map(|(id, d)| {
+                let (capacity, used) = self.liveness.space(d.node, *id).unwrap_or((d.capacity, 0));
+                let full = used.saturating_mul(100) >= capacity.saturating_mul(state.settings().full_percent)
+                    || self.liveness.drive(d.node, *id).is_some_and(|d| d.free_replica_slots <= replicas);
+                (!full).then(|| Candidate {
+                    drive: *id,
+                    node: d.node,
+                    zone: state.nodes()[&d.node].zone.clone(),
+                    free: capacity.saturating_sub(used),
+                    load: state.replicas_on(*id),
+                })
+            })
+            .collect()
+    }
+
+    pub(crate) fn admin_request(&mut self, state: &MetaState, arrival: Arrival) {
+        let (token, id) = (arrival.token, arrival.id);
+        if !self.leader {
+            return self.respond_not_leader(token);
+        }
+        if let Some(Response::Admin(response)) = id.and_then(|id| state.cached_response(id)) {
+            return self.on_admin_result(state, token, response);
+        }
+        let scope = self.callers.get(&token).and_then(Scope::of);
+        if let Some(Err(refusal)) = scope.map(|scope| scope.authorize(state, &arrival.request)) {
+            return self.respond_to_admin(token, Err(refusal));
+        }
+        let Some(Arrival { request, .. }) = self.delay_while_closing(state, arrival) else { return };
+        if let AdminRequest::SnapshotCreate { .. } = request {
+            return self.snapshot_request(state, token, id, request);
+        }
+        if let AdminRequest::VolumeClone { .. } | AdminRequest::VolumeRollback { .. } = request {
+            return self.fork_request(state, token, id, request);
+        }
+        match self.admin_decision(state, request) {
+            Ok(Decided::Answer(response)) => self.respond_to_admin(token, Ok(response)),
+            Ok(Decided::Command(op)) => {
+                self.propose_for_admin(token, id, op);
+            }
+            Err(refusal) => self.respond_to_admin(token, Err(refusal)),
+        }
+    }
+
+    /// Answers a read, or translates the request into a command.
+    #[expect(clippy::too_many_lines, reason = "one arm per request")]
+    fn admin_decision(&mut self, state: &MetaState, request: AdminRequest) -> Result<Decided, AdminRefusal> {
+        let command = |op| Ok(Decided::Command(op));
+        match request {
+            AdminRequest::ClusterInit { cluster, name } => command(Op::ClusterInit { cluster, name }),
+            AdminRequest::Audit(entry) => command(Op::AuditAppend(entry)),
+            AdminRequest::Access(op) => command(Op::Access(op)),
+            AdminRequest::SettingSet { key, value } => {
+                command(Op::SettingSet { setting: Setting::parse(&key, &value)? })
+            }
+            AdminRequest::NodeAdd { name, zone, address, identity } => {
+                command(Op::NodeAdd { name, zone, address, identity })
+            }
+            AdminRequest::NodeRegister { node, zone, address, identity, process } => {
+                command(Op::NodeRegister { node, zone, address, identity, process })
+            }
+            AdminRequest::NodeBuild { node, build } => match state.nodes().get(&node) {
+                Some(row) if row.build.as_ref() == Some(&build) => Ok(Decided::Answer(AdminResponse::Done)),
+                _ => command(Op::NodeBuild { node, build }),
+            },
+            AdminRequest::Versions { metads } => {
+                Ok(Decided::Answer(AdminResponse::Versions(Box::new(self.survey_versions(state, metads)))))
+            }
+            AdminRequest::NodeDrain { .. }
+            | AdminRequest::NodeRemove { .. }
+            | AdminRequest::NodeMaintenance { .. }
+            | AdminRequest::NodeReadmit { .. } => command(node_command(state, request)?),
+            AdminRequest::DriveAdd { .. }
+            | AdminRequest::DriveRetire { .. }
+            | AdminRequest::DriveRemove { .. } => command(drive_command(request)),
+            AdminRequest::VolumeCreate { name, size, chunk_shift, class, prefer, config } => {
+                let chunk_shift = chunk_shift.unwrap_or(CHUNK_SHIFT_DEFAULT);
+                command(self.create(state, name, Geometry { size, chunk_shift }, class, prefer, &config)?)
+            }
+            AdminRequest::Catalog(request) => catalog::decide(state, request),
+            AdminRequest::VolumeResize { name, size, shrink } => {
+                command(self.resize(state, &name, size, shrink)?)
+            }
+            AdminRequest::VolumeGrow { name, by } => command(self.grow(state, &name, by)?),
+            AdminRequest::VolumeRename { name, to } => {
+                state.check_volume_name(&to)?;
+                command(Op::VolumeRename { volume: find_volume(state, &name)?, from: name, to })
+            }
+            AdminRequest::VolumeSet { name, change } => {
+                command(Op::VolumeSet { volume: find_volume(state, &name)?, change })
+            }
+            AdminRequest::VolumeAcceptLoss { name, reason } => {
+                command(self.accept_loss(state, name, reason)?)
+            }
+            AdminRequest::VolumeAcceptStale { name, fingerprint, reason } => command(Op::StaleAccept {
+                volume: self.volume_with_lost_replicas(state, name)?,
+                fingerprint,
+                reason,
+            }),
+            AdminRequest::VolumeDelete { .. }
+            | AdminRequest::VolumeRestore { .. }
+            | AdminRequest::VolumePurge { .. } => command(trash_command(state, request)?),
+            AdminRequest::Adopt { .. }
+            | AdminRequest::Discard { .. }
+            | AdminRequest::DriveLost { .. }
+            | AdminRequest::NodeRejoin { .. } => command(recovery_command(request)),
+            AdminRequest::Provision { name, action } => {
+                command(Op::Provision { volume: find_volume(state, &name)?, action })
+            }
+            AdminRequest::VolumeFlatten { name } => command(flatten(state, &name)?),
+            AdminRequest::JobCancel { job } => command(Op::JobCancel { job }),
+            AdminRequest::Pools(request) => self.pool_request(state, request),
+            AdminRequest::Keys(op) => command(Op::Keys(op)),
+            AdminRequest::Records(commit) => command(Op::Records(commit)),
+            AdminRequest::Balance => command(Op::Balance),
+            AdminRequest::VolumeMigrate { .. } => command(migrate(state, request)?),
+            AdminRequest::VolumeReconnect { name } => {
+                self.reconnect(state, &name).map(|done| Decided::Answer(AdminResponse::ConditionMet(done)))
+            }
+            AdminRequest::VolumeVerify { name, request, repair } => {
+                let branch = state.volumes()[&find_volume(state, &name)?].branch;
+                self.verify(state, branch, request, repair).map(Decided::Answer)
+            }
+            AdminRequest::VolumeSpace { name, request } => {
+                let view = self.measure_space(state, &name, request)?;
+                Ok(Decided::Answer(AdminResponse::Space(Box::new(view))))
+            }
+            AdminRequest::PolicyCreate { .. }
+            | AdminRequest::PolicyDelete { .. }
+            | AdminRequest::PolicyAttach { .. }
+            | AdminRequest::PolicyDetach { .. }
+            | AdminRequest::VolumeQuota { .. } => command(self.policy_command(state, request)?),
+            AdminRequest::SnapshotDelete { .. }
+            | AdminRequest::SnapshotRename { .. }
+            | AdminRequest::SnapshotProtect { .. }
+            | AdminRequest::SnapshotLabel { .. } => command(snapshot_command(state, request)?),
+            read => self.read(state, read).map(Decided::Answer),
+        }
+    }
+
+    fn create(
+        &self,
+        state: &MetaState,
+        name: String,
+        geometry: Geometry,
+        class: Class,
+        prefer: Option<NodeId>,
+        config: &Config,
+    ) -> Result<Op, AdminRefusal> {
+        state.check_new_name(&name)?;
+        check_size(geometry.size)?;
+        check_chunk_shift(geometry.chunk_shift)?;
+        check_copies(class.copies, class.min_in_sync)?;
+        let resolved = state.resolve_new(&name, config, Some(class), None)?;
+        // No plan is needed if `apply` will refuse. The refusal is left to `apply`, which recognizes
+        // duplicate requests.
+        let plan = if state.header().cluster.is_none() || state.volume_named(&name).is_some() {
+            Plan::default()
+        } else {
+            self.plan(
+                state,
+                resolved.class,
+                geometry.chunks(),
+                geometry.chunk_shift,
+                prefer,
+                &resolved.placement,
+            )?
+        };
+        let contents = Contents::Empty { chunk_shift: geometry.chunk_shift };
+        Ok(catalog::creation(state, name, geometry.size, contents, plan, resolved))
+    }
+
+    fn grow(&self, state: &MetaState, name: &str, by: u64) -> Result<Op, AdminRefusal> {
+        let branch = state.volumes()[&find_volume(state, name)?].branch;
+        self.resize(state, name, state.branches()[&branch].geometry.size.saturating_add(by), None)
+    }
+
+    fn resize(
+        &self,
+        state: &MetaState,
+        name: &str,
+        size: u64,
+        shrink: Option<ShrinkOptions>,
+    ) -> Result<Op, AdminRefusal> {
+        check_size(size)?;
+        let volume = find_volume(state, name)?;
+        let branch = state.volumes()[&volume].branch;
+        let row = &state.branches()[&branch];
+        let from = row.geometry.size;
+        if let Some(ShrinkOptions { discard }) = shrink.filter(|_| size < from) {
+            return Ok(Op::VolumeShrink { volume, branch, from, to: size, discard });
+        }
+        let geometry = Geometry { size, ..row.geometry };
+        let existing = state.chunks(branch).map_or(0, Chunks::count);
+        let added = geometry.chunks().saturating_sub(existing);
+        let plan = match added {
+            0 => Plan::default(),
+            n => {
+                let class = Class { min_in_sync: row.min_in_force, ..row.class };
+                self.plan(state, class, n, geometry.chunk_shift, None, &state.placement(volume))?
+            }
+        };
+        Ok(Op::VolumeResize { volume, from, to: size, plan })
+    }
+
+    pub(crate) fn plan(
+        &self,
+        state: &MetaState,
+        class: Class,
+        chunks: u32,
+        chunk_shift: u8,
+        prefer: Option<NodeId>,
+        placement: &Placement,
+    ) -> Result<Plan, AdminRefusal> {
+        self.place_new(state, class, chunks, placement, |placer| {
+            placer.plan(class.copies, chunks, 1 << chunk_shift, prefer)
+        })
+    }
+
+    /// Tells the guest's node to make its clients reconnect. Returns true if that was sent or there is no
+    /// guest, and false if the session does not know the current size yet or its node is not watching.
+    fn reconnect(&mut self, state: &MetaState, name: &str) -> Result<bool, AdminRefusal> {
+        let volume = find_volume(state, name)?;
+        let branch = state.volumes()[&volume].branch;
+        let row = &state.branches()[&branch];
+        let Some(session) = row.guest() else { return Ok(true) };
+        let size_known = self.session_status(branch, row).is_some_and(|s| s.size == row.geometry.size);
+        if !size_known || !self.watch.is_watched(session.node) {
+            return Ok(false);
+        }
+        self.push(session.node, WatchUpdate::Reconnect { branch });
+        Ok(true)
+    }
+}
+
+/// Translates the session requests that map directly to a command.
+fn session_command(request: MetaRequest) -> Op {
+    match request {
+        MetaRequest::Detach { branch, epoch, clean } => Op::Detach { branch, epoch, clean },
+        MetaRequest::HandOver { branch, epoch, to } => Op::HandOver { branch, epoch, to },
+        MetaRequest::WritesLost { branch, epoch } => Op::UnflushedLost { branch, epoch },
+        MetaRequest::Flattened { branch, epoch, job } => Op::DetachParent { branch, epoch, job },
+        MetaRequest::Shrunk { branch, epoch, job, last_written: written } => {
+            Op::Shrunk { branch, epoch, job, written }
+        }
+        _ => unreachable!("not a session request"),
+    }
+}
+
+/// Returns the branch whose session sent the request.
+fn session_branch(request: &MetaRequest) -> Option<BranchId> {
+    match request {
+        MetaRequest::Detach { branch, .. }
+        | MetaRequest::HandOver { branch, .. }
+        | MetaRequest::Propose { branch, .. }
+        | MetaRequest::Chunks { branch, .. }
+        | MetaRequest::Created { branch, .. }
+        | MetaRequest::Views { branch, .. }
+        | MetaRequest::Sealed { branch, .. }
+        | MetaRequest::ReserveSpace { branch, .. }
+        | MetaRequest::Flattened { branch, .. }
+        | MetaRequest::WritesLost { branch, .. }
+        | MetaRequest::Shrunk { branch, .. } => Some(*branch),
+        _ => None,
+    }
+}
+
+fn is_frozen(state: &MetaState, volume: &VolumeRef) -> bool {
+    match state.resolve(volume) {
+        Some(branch) => state.is_frozen(branch),
+        None => state.unresolved(volume) == MetaRefusal::Frozen,
+    }
+}
+
+fn drive_command(request: AdminRequest) -> Op {
+    match request {
+        AdminRequest::DriveAdd { node, drive, capacity, path } => {
+            Op::DriveAdd { node, drive, capacity, path }
+        }
+        AdminRequest::DriveRetire { drive, retire } => Op::DriveRetire { drive, retire },
+        AdminRequest::DriveRemove { drive } => Op::DriveRemove { drive },
+        _ => unreachable!("the caller matched the variant"),
+    }
+}
+
+/// Translates the requests that are used after a metadata restore.
+fn recovery_command(request: AdminRequest) -> Op {
+    match request {
+        AdminRequest::Adopt { branch, name } => Op::Adopt { branch, name },
+        AdminRequest::Discard { branch } => Op::Discard { branch },
+        AdminRequest::DriveLost { drive } => Op::DriveLost { drive },
+        AdminRequest::NodeRejoin { node, name, zone, address, identity, process } => {
+            Op::NodeRejoin { node, name, zone, address, identity, process }
+        }
+        _ => unreachable!("the caller matched the variant"),
+    }
+}
+
+fn node_command(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRefusal> {
+    match request {
+        AdminRequest::NodeDrain { node, drain } => {
+            Ok(Op::NodeDrain { node: find_node(state, &node)?, drain })
+        }
+        AdminRequest::NodeReadmit { node } => Ok(Op::NodeReadmit { node: find_node(state, &node)? }),
+        AdminRequest::NodeMaintenance { node, on } => {
+            Ok(Op::NodeMaintenance { node: find_node(state, &node)?, on })
+        }
+        AdminRequest::NodeRemove { node } => Ok(Op::NodeRemove { node: find_node(state, &node)? }),
+        _ => unreachable!("the caller matched the variant"),
+    }
+}
+fn migrate(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRefusal> {
+    let AdminRequest::VolumeMigrate { name, to, force } = request else {
+        unreachable!("the caller matched the variant")
+    };
+    let to = to.map(|node| find_node(state, &node)).transpose()?;
+    Ok(Op::Migrate { volume: find_volume(state, &name)?, to, force })
+}
+fn flatten(state: &MetaState, name: &str) -> Result<Op, AdminRefusal> {
+    let volume = find_volume(state, name)?;
+    Ok(Op::Flatten { volume, branch: state.volumes()[&volume].branch })
+}
+
+/// Translates a request to delete, restore or purge a volume.
+fn trash_command(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRefusal> {
+    match request {
+        AdminRequest::VolumeDelete { name, force, with_snapshots, skip_trash, allow_clones } => {
+            let volume = find_volume(state, &name)?;
+            let to_trash = !skip_trash && (allow_clones || state.settings().trash_ms > 0);
+            Ok(if to_trash {
+                Op::VolumeTrash { volume, force, with_snapshots, allow_clones }
+            } else {
+                Op::VolumeDelete { volume, force, with_snapshots }
+            })
+        }
+        AdminRequest::VolumeRestore { name, to } => {
+            let volume = state.find_trashed(&name)?;
+            let name = to.unwrap_or_else(|| state.trash()[&volume].volume.name.clone());
+            Ok(Op::VolumeRestore { volume, name })
+        }
+        AdminRequest::VolumePurge { name } => {
+            Ok(Op::VolumePurge { volume: state.find_trashed(&name)?, early: true })
+        }
+        _ => unreachable!("the caller matched the variant"),
+    }
+}
+
+/// Translates a request that modifies an existing snapshot.
+fn snapshot_command(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRefusal> {
+    match request {
+        AdminRequest::SnapshotDelete { name } => {
+            let ((branch, generation), name) = find_snapshot(state, &name)?;
+            Ok(Op::SnapshotDelete { branch, generation, name })
+        }
+        AdminRequest::SnapshotRename { name, to } => {
+            let ((branch, generation), from) = find_snapshot(state, &name)?;
+            Ok(Op::SnapshotRename { branch, generation, from, to })
+        }
+        AdminRequest::SnapshotProtect { name, until_ms, force } => {
+            let ((branch, generation), name) = find_snapshot(state, &name)?;
+            Ok(Op::SnapshotProtect { branch, generation, name, until_ms, force })
+        }
+        AdminRequest::SnapshotLabel { name, set, remove } => {
+            let ((branch, generation), name) = find_snapshot(state, &name)?;
+            Ok(Op::SnapshotLabel { branch, generation, name, set, remove })
+        }
+        _ => unreachable!("the caller matched the variant"),
+    }
+}
+
+/// The result of handling an administrative request: an immediate response, or a command to propose.
+pub(crate) enum Decided {
+    Answer(AdminResponse),
+    Command(Op),
+}
+
+/// Returns the nodes and zones of the given drives.
+pub(crate) fn nodes_and_zones(state: &MetaState, drives: &[DriveId]) -> (Vec<NodeId>, Vec<String>) {
+    let nodes: Vec<NodeId> = drives.iter().filter_map(|d| state.drives().get(d)).map(|d| d.node).collect();
+    let zones = nodes.iter().filter_map(|n| state.nodes().get(n)).map(|n| n.zone.clone()).collect();
+    (nodes, zones)
+}
+
+/// Looks up a node by name, or by an ID such as `n3`.
+pub(crate) fn find_node(state: &MetaState, word: &str) -> Result<NodeId, AdminRefusal> {
+    let by_number = || {
+        let id = NodeId(word.strip_prefix('n')?.parse().ok()?);
+        state.nodes().contains_key(&id).then_some(id)
+    };
+    state
+        .node_named(word)
+        .or_else(by_number)
+        .ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Node, name: word.to_owned() })
+}
+
+pub(crate) fn find_volume(state: &MetaState, name: &str) -> Result<VolumeId, AdminRefusal> {
+    state
+        .volume_named(name)
+        .map(|(id, _)| id)
+        .ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Volume, name: name.to_owned() })
+}
+
+/// Looks up a visible snapshot, and returns its key and name.
+pub(crate) fn find_snapshot(
+    state: &MetaState,
+    name: &SnapshotName,
+) -> Result<((BranchId, Generation), String), AdminRefusal> {
+    let volume = find_volume(state, &name.volume)?;
+    let found = state.snapshot_named(volume, &name.snapshot).filter(|(_, s)| !s.hidden);
+    let full = || format!("{}@{}", name.volume, name.snapshot);
+    let (key, row) =
+        found.ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: full() })?;
+    Ok((key, row.name.clone()))
+}
+
+fn summaries(state: &MetaState, name: Option<&str>) -> Vec<VolumeSummary> {
+    let summary = |id: VolumeId| {
+        let volume = &state.volumes()[&id];
+        let row = &state.branches()[&volume.branch];
+        VolumeSummary {
+            volume: id,
+            branch: volume.branch,
+            name: volume.name.clone(),
+            geometry: row.geometry,
+            ready: row.phase != Phase::Creating,
+        }
+    };
+    match name {
+        Some(name) => state.volume_named(name).map(|(id, _)| summary(id)).into_iter().collect(),
+        None => state.volumes().keys().map(|id| summary(*id)).collect(),
+    }
+}
+
+/// Counts the replicas on `drive` that this cluster has never placed there.
+fn count_unknown(state: &MetaState, drive: DriveId, replicas: &[StoredReplica]) -> u32 {
+    let unknown = replicas.iter().filter(|r| !state.was_placed(r) && !state.is_member(drive, r));
+    u32::try_from(unknown.count()).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,45 @@
+//! Purges volumes from the trash when their retention expires. The trash itself is `state/apply/trash.rs`.
+//!
+//! Retention is measured in the cluster's uptime (`state/clock.rs`), so a wrong wall clock cannot shorten it.
+
+use crate::service::{ProposalKey, Service};
+use meta::MetaState;
+use meta::command::Op;
+use meta::model::Trashed;
+use proto::{LogIndex, Span, Time, VolumeId};
+
+/// The delay before a purge that had no effect is proposed again.
+const PURGE_RETRY: Span = Span::secs(5);
+
+/// Decides when the trash is checked next: after any command, or at `next`.
+#[derive(Debug, Default)]
+pub(crate) struct TrashTimer {
+    seen: LogIndex,
+    next: Time,
+}
+
+impl TrashTimer {
+    pub(crate) fn next_wake(&self) -> Time {
+        self.next
+    }
+}
+
+impl Service {
+    /// Proposes purging each volume whose retention has expired and that has no clones.
+    pub(crate) fn maintain_trash(&mut self, state: &MetaState) {
+        if self.trash_timer.seen == state.applied() && self.now < self.trash_timer.next {
+            return;
+        }
+        self.trash_timer.seen = state.applied();
+        let uptime_ms = self.uptime_ms();
+        let next = state.trash().values().map(|t| t.until_uptime_ms).filter(|until| *until > uptime_ms).min();
+        self.trash_timer.next = next.map_or(Time::NEVER, |until| self.now + Span::millis(until - uptime_ms));
+        let is_retained = |id: VolumeId, t: &Trashed| t.until_uptime_ms > uptime_ms || state.has_frozen(id);
+        let expired = state.trash().iter().filter(|(id, t)| !is_retained(**id, t)).map(|(id, _)| *id);
+        let expired: Vec<VolumeId> = expired.filter(|id| state.clones_of_volume(*id).is_empty()).collect();
+        for volume in expired {
+            self.propose_internal(ProposalKey::Purge(volume), Op::VolumePurge { volume, early: false });
+            self.trash_timer.next = self.trash_timer.next.min(self.now + PURGE_RETRY);
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! The options of calls that need a higher role than the call itself, and the actions that are not calls.
+
+use super::Callers;
+
+/// An action, and the callers that may perform it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Privilege {
+    /// The callers that have the privilege.
+    pub callers: Callers,
+    /// Completes the sentence "The caller may not ...".
+    pub action: &'static str,
+}
+
+const fn only(callers: Callers, action: &'static str) -> Privilege {
+    Privilege { callers, action }
+}
+
+/// Bypassing the trash, shrinking with loss of data, or rolling back without a safety snapshot.
+pub const ERASE: Privilege = only(Callers::ADMINS, "erase data");
+/// Overriding a safeguard, such as that of an attached volume or a protected snapshot.
+pub const FORCE: Privilege = only(Callers::ADMINS, "use force");
+/// Making a volume smaller.
+pub const SHRINK: Privilege = only(Callers::OPERATORS, "shrink volumes");
+/// Protecting a snapshot when it is taken.
+pub const PROTECT: Privilege = only(Callers::OPERATORS, "protect snapshots");
+/// Setting a quota or a performance limit of a project or of one of its volumes, or lifting one by changing the class.
+pub const SET_LIMITS: Privilege =
+    only(Callers::CLUSTER_ADMINS, "change the limits of a project or of its volumes");
+/// Renaming or restoring a volume into another project, whose limits and members then apply to it.
+pub const CHANGE_PROJECT: Privilege = only(Callers::CLUSTER_ADMINS, "move a volume into or out of a project");
+/// Cloning a project's volume to a name outside that project, where other users can read it.
+/// A provisioner may, because it can read the volumes that it may clone.
+pub const COPY_OUT: Privilege =
+    only(Callers::CLUSTER_ADMINS.and(Callers::PROVISIONERS), "clone a volume out of its project");
+/// Setting a label on which the backup daemons rely, such as the one that names a snapshot's backup.
+pub const SET_RESERVED_LABELS: Privilege =
+    only(Callers::CLUSTER_ADMINS, "set the labels that are reserved for backups");
+/// Cancelling a job that works on nodes or drives.
+pub const CANCEL_CLUSTER_JOB: Privilege = only(Callers::CLUSTER_ADMINS, "cancel a drain or a balance job");
+/// Reading a daemon's recent log.
+pub const READ_LOG: Privilege = only(Callers::CLUSTER_ADMINS, "read logs");
+/// Reading the records that hold the credentials and keys of backup repositories.
+pub const READ_SECRETS: Privilege = only(Callers::CLUSTER_ADMINS, "read secret records");
+/// Opening a volume or snapshot with NBD over TCP although the user has no grant for it.
+/// A role in the whole cluster is not enough, so that the certificate of a person or of a tool does not give access to
+/// all data.
+pub const OPEN_WITHOUT_GRANT: Privilege = only(Callers::PROJECT_OPERATORS, "open volumes without a grant");
+/// Reading the metrics page of a daemon, which mixes all projects.
+pub const READ_METRICS: Privilege = only(Callers::CLUSTER_VIEWERS, "read metrics");

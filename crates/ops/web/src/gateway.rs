@@ -1,0 +1,132 @@
+//! Serves every route of the schema: it builds the call's request from the URL and the body, makes the call for the
+//! caller, and returns the response as JSON. A new call needs no code here.
+
+use crate::app::{App, Attributed, Shared};
+use crate::auth::Caller;
+use crate::error::{Error, Result};
+use crate::v1;
+use axum::body::Bytes;
+use axum::extract::{Path, Query, State};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use client::control::{DEFAULT_TIMEOUT, request_id};
+use schema::calls::{Call, Route};
+use schema::json::{self, Object};
+use schema::reflect::{DynamicMessage, json_fields};
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::IntoRequest;
+
+/// The field that makes it safe to repeat a request.
+const REQUEST_ID: &str = "request_id";
+/// The time for all attempts of a change with a request id. A snapshot may wait for an earlier one and for an election.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for any other change, which is not repeated merely because it is slow. Rotating keys takes the longest.
+const SLOW_CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
+
+type Parameters = Vec<(String, String)>;
+
+/// Returns whether the leader answers the call, as opposed to this server.
+pub fn is_forwarded(call: &Call) -> bool {
+    call.method.parent_service().name() != "MonitorService"
+}
+
+/// The handler of all routes.
+pub async fn serve(
+    State(app): Shared,
+    Extension((call, route)): Extension<(&'static Call, &'static Route)>,
+    Extension(caller): Extension<Caller>,
+    Path(path): Path<Parameters>,
+    Query(query): Query<Parameters>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Response> {
+    let request = assemble(call, route, path, query, parse_body(&headers, &body)?)?;
+    let response = respond(&app, caller, call, route, request).await;
+    if route.method != "GET" {
+        app.refresh().await;
+    }
+    response
+}
+
+fn parse_body(headers: &HeaderMap, body: &[u8]) -> Result<Object> {
+    if body.is_empty() {
+        return Ok(Object::new());
+    }
+    if !headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/json"))
+    {
+        let mut error = Error::malformed("its Content-Type is not application/json");
+        error.status = StatusCode::UNSUPPORTED_MEDIA_TYPE;
+        return Err(error);
+    }
+    serde_json::from_slice(body)
+        .map_err(|error| Error::malformed(format!("its body is not a JSON object: {error}")))
+}
+
+/// Builds the request from its parts. Nothing that the client has sent is ignored or overridden.
+fn assemble(
+    call: &Call,
+    route: &Route,
+    path: Parameters,
+    query: Parameters,
+    mut object: Object,
+) -> Result<DynamicMessage> {
+    let (is_misplaced, place) =
+        if route.has_body() { (!query.is_empty(), "body") } else { (!object.is_empty(), "query") };
+    if is_misplaced {
+        return Err(Error::malformed(format!(
+            "the fields of a {} request belong in its {place}",
+            route.method
+        )));
+    }
+    // To some calls, an empty name means all objects.
+    if let Some((key, _)) = path.iter().find(|(_, text)| text.is_empty()) {
+        return Err(Error::malformed(format!("the {key} in its path is empty")));
+    }
+    let fields = json_fields(&call.method.input());
+    let find = |key: &str| fields.iter().find(|field| field.key == key);
+    for (key, text) in query.into_iter().chain(path).chain(route.fixed.clone()) {
+        let value = find(&key).map(|field| json::from_text(field, &text)).unwrap_or_default();
+        if object.insert(key.clone(), value).is_some() {
+            return Err(Error::malformed(format!(
+                "field \"{key:.80}\" is given twice, or follows from the path"
+            )));
+        }
+    }
+    let has_id = object.get(REQUEST_ID).is_some_and(|id| !id.is_null() && id != "");
+    if !has_id && find(REQUEST_ID).is_some_and(|field| !field.json.required) {
+        object.insert(REQUEST_ID.into(), hex::encode(request_id()).into());
+    }
+    json::read(&call.method.input(), &object).map_err(|error| Error::malformed(error.to_string()))
+}
+
+async fn respond(
+    app: &Arc<App>,
+    caller: Caller,
+    call: &'static Call,
+    route: &Route,
+    request: DynamicMessage,
+) -> Result<Response> {
+    let json = if is_forwarded(call) {
+        let control = app.monitor.control();
+        let control = match &*route.method {
+            "GET" => control.with_timeout(DEFAULT_TIMEOUT).with_attempt_timeout(DEFAULT_TIMEOUT),
+            _ if request.has_field_by_name(REQUEST_ID) => control.with_timeout(CHANGE_TIMEOUT),
+            _ => control.with_timeout(SLOW_CHANGE_TIMEOUT).with_attempt_timeout(SLOW_CHANGE_TIMEOUT),
+        };
+        let mut messages =
+            control.call_dynamic(call, Attributed::new(&caller, request).into_request()).await?;
+        if call.method.is_server_streaming() {
+            return v1::stream::relay(app.clone(), caller, messages);
+        }
+        let response =
+            messages.message().await?.ok_or_else(|| tonic::Status::unknown("metad sent no response"))?;
+        messages.trailers().await?;
+        json::write(&response).into()
+    } else {
+        v1::answer(app, &caller, call.method.name(), &request).await?
+    };
+    let is_empty = call.method.output().fields().len() == 0;
+    Ok(if is_empty { StatusCode::NO_CONTENT.into_response() } else { Json(json).into_response() })
+}

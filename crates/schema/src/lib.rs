@@ -1,0 +1,56 @@
+//! The administrative API as data: its messages, its calls with their roles and HTTP routes, and its JSON.
+//!
+//! The files in `proto/blockd/` define and document all of that once. Start with `cluster.proto`, and with
+//! `options.proto` for the annotations. This crate performs no I/O; the crate `api` has the gRPC clients and servers.
+//!
+//! | File | Caller and server | Purpose |
+//! | --- | --- | --- |
+//! | `cluster.proto` | Clients to metad | All administrative calls. The files that it imports have more messages |
+//! | `monitor.proto` | HTTP clients to metad | The overview, the history, searches and the state of backups |
+//! | `access.proto` | blockctl and daemons to metad | Creating or joining a cluster, and renewing certificates |
+//! | `admin.proto` | blockctl to blockd | Status, drives and shutdown of one node |
+//! | `devices.proto` | blockctl and blockd-map to blockd | vhost-user-blk sockets and kernel block devices |
+//! | `node.proto` | blockd to metad | Registration, measurements, and `proto::control` messages as opaque bytes |
+//! | `raft.proto` | metad to metad | openraft's messages as opaque bytes |
+//! | `error.proto` | all | Structured errors |
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
+
+pub mod audit;
+pub mod calls;
+pub mod compat;
+pub mod json;
+mod methods;
+pub mod reflect;
+pub mod telemetry;
+
+/// Implements `Display` and `FromStr` for a generated enum, with the words that JSON uses.
+macro_rules! words {
+    ($name:ident) => {
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.pad(
+                    crate::reflect::word(stringify!($name), self.as_str_name())
+                        .as_deref()
+                        .unwrap_or("unknown"),
+                )
+            }
+        }
+
+        impl std::str::FromStr for $name {
+            type Err = String;
+
+            fn from_str(word: &str) -> Result<$name, String> {
+                let number =
+                    crate::reflect::parse_word(&crate::reflect::enumeration(stringify!($name)), word)?;
+                Ok($name::try_from(number).unwrap_or_default())
+            }
+        }
+    };
+}
+
+/// The generated messages and enums of the package `blockd.v1`.
+#[allow(missing_docs, clippy::all, clippy::pedantic, clippy::restriction, reason = "generated code")]
+pub mod v1 {
+    include!("../generated/blockd.v1.rs");
+}

@@ -1,0 +1,115 @@
+//! The descriptors of the `.proto` files, with the options of `options.proto` already parsed.
+
+use crate::v1::JsonOptions;
+use prost_reflect::{DescriptorPool, FieldDescriptor, Value};
+pub use prost_reflect::{DynamicMessage, EnumDescriptor, Kind, MessageDescriptor};
+use std::collections::HashMap;
+use std::sync::{LazyLock, OnceLock};
+
+pub(crate) static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
+    DescriptorPool::decode(&include_bytes!("../generated/descriptors.bin")[..])
+        .expect("the descriptors are valid")
+});
+
+/// Returns the value of the option `name` of `options.proto`, or its default.
+pub(crate) fn option(options: &DynamicMessage, name: &str) -> Value {
+    let extension = POOL.get_extension_by_name(&format!("blockd.v1.{name}")).expect("the option is defined");
+    options.get_extension(&extension).into_owned()
+}
+
+/// Returns the descriptor of a generated message.
+///
+/// # Panics
+///
+/// Panics if `M` is not from this schema.
+#[must_use]
+pub fn descriptor<M: prost::Name>() -> MessageDescriptor {
+    POOL.get_message_by_name(&M::full_name()).expect("the message is in the schema")
+}
+
+pub(crate) fn enumeration(name: &str) -> EnumDescriptor {
+    POOL.get_enum_by_name(&format!("blockd.v1.{name}")).expect("the enum is in the schema")
+}
+
+/// A field of a message.
+#[derive(Debug)]
+pub struct Field {
+    /// Its number and type.
+    pub descriptor: FieldDescriptor,
+    /// Its key in JSON.
+    pub key: String,
+    /// How its value appears in JSON.
+    pub json: JsonOptions,
+    /// The number of the string field that this enum was in release 0.1.0.
+    pub(crate) was_string: Option<u32>,
+}
+
+impl Field {
+    fn new(descriptor: FieldDescriptor) -> Field {
+        let options = descriptor.options();
+        // Without an explicit `json_name`, the descriptor has the name in camel case.
+        let is_explicit = !descriptor.json_name().contains(char::is_uppercase);
+        Field {
+            key: if is_explicit { descriptor.json_name() } else { descriptor.name() }.into(),
+            json: option(&options, "json")
+                .as_message()
+                .and_then(|json| json.transcode_to().ok())
+                .unwrap_or_default(),
+            was_string: option(&options, "was_string").as_u32().filter(|number| *number != 0),
+            descriptor,
+        }
+    }
+
+    /// Returns the field's type if its fields appear in the enclosing JSON object.
+    pub(crate) fn flattened(&self) -> Option<MessageDescriptor> {
+        self.descriptor.kind().as_message().filter(|_| self.json.flatten).cloned()
+    }
+}
+
+/// Returns the fields of a message, by number.
+#[must_use]
+pub fn fields(message: &MessageDescriptor) -> &'static [Field] {
+    static ALL: LazyLock<HashMap<String, OnceLock<Vec<Field>>>> = LazyLock::new(|| {
+        POOL.all_messages().map(|message| (message.full_name().into(), OnceLock::new())).collect()
+    });
+    ALL[message.full_name()].get_or_init(|| message.fields().map(Field::new).collect())
+}
+
+/// Returns the fields of a message's JSON object. A flattened field is replaced by its own fields.
+#[must_use]
+pub fn json_fields(message: &MessageDescriptor) -> Vec<&'static Field> {
+    let expand =
+        |field: &'static Field| field.flattened().map_or_else(|| vec![field], |inner| json_fields(&inner));
+    fields(message).iter().flat_map(expand).collect()
+}
+
+/// Returns the word for a value of an enum: `DRIVE_STATE_ROLLED_BACK` of `DriveState` is `rolled-back`. The
+/// unspecified value has none.
+#[must_use]
+pub fn word(enumeration: &str, value: &str) -> Option<String> {
+    if value.ends_with("_UNSPECIFIED") {
+        return None;
+    }
+    // Monitoring scripts know `HEALTH_OK` from Ceph.
+    if enumeration == "Health" {
+        return Some(value.into());
+    }
+    let prefix_words = enumeration.matches(char::is_uppercase).count();
+    Some(Vec::from_iter(value.split('_').skip(prefix_words)).join("-").to_lowercase())
+}
+
+/// Returns the numbers and the words of an enum's values.
+pub fn words(enumeration: &EnumDescriptor) -> impl Iterator<Item = (i32, String)> {
+    enumeration.values().filter_map(|value| Some((value.number(), word(enumeration.name(), value.name())?)))
+}
+
+pub(crate) fn word_of(enumeration: &EnumDescriptor, number: i32) -> Option<String> {
+    word(enumeration.name(), enumeration.get_value(number)?.name())
+}
+
+pub(crate) fn parse_word(enumeration: &EnumDescriptor, text: &str) -> Result<i32, String> {
+    let number = words(enumeration).find(|(_, word)| word == text).map(|(number, _)| number);
+    number.ok_or_else(|| {
+        format!("expected one of {}", Vec::from_iter(words(enumeration).map(|(_, word)| word)).join(", "))
+    })
+}
