@@ -20,8 +20,10 @@ impl FeatureLevel {
     pub const PROVISIONING: FeatureLevel = FeatureLevel(2);
     /// Adds several shards per node, sliced drives, faster flushes and the pace of rebuilds.
     pub const SHARDS: FeatureLevel = FeatureLevel(3);
+    /// Lets classes and projects set `min_in_sync`, `write_through`, `fail_when_degraded` and `chunk_size`.
+    pub const PROPERTIES: FeatureLevel = FeatureLevel(4);
     /// The newest level that this release defines.
-    pub const NEWEST: FeatureLevel = FeatureLevel::SHARDS;
+    pub const NEWEST: FeatureLevel = FeatureLevel::PROPERTIES;
 }
 
 impl fmt::Display for FeatureLevel {

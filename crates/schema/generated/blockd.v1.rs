@@ -3814,8 +3814,8 @@ pub struct CloneVolumeRequest {
     /// Size of the clone in bytes, or 0 for the size of the source.
     #[prost(uint64, tag = "4")]
     pub size: u64,
-    /// Number of replicas. If 0, the clone inherits the replication settings of the source and the next three
-    /// fields are ignored.
+    /// Number of replicas. If 0, the clone inherits the replication settings of the source, except for those
+    /// that the request sets.
     #[prost(uint32, tag = "5")]
     pub copies: u32,
     /// As in `CreateVolumeRequest`.

@@ -111,6 +111,15 @@ subtest 'new disks, linked clones and imports are encrypted' => sub {
     is($encryption->(alloc(708)), 'off', 'a new disk without the option');
 };
 
+subtest 'new disks get the properties of the storage' => sub {
+    my $update = sub($text) { $PLUGIN->on_update_hook($STORE, { 'blockd-properties' => $text }) };
+    like(error_of { $update->('iops=5') }, qr/use the properties .*at least 100/s);
+    local $SCFG->{'blockd-properties'} = 'iops=3000 write_through=on';
+    is(error_of { $update->($SCFG->{'blockd-properties'}) }, 'no error');
+    my $properties = ctl('volume get team/' . alloc(709))->{properties};
+    is_deeply([map { $properties->{$_}->{value} } qw(iops write_through)], [3000, 'on']);
+};
+
 subtest 'a kernel device' => sub {
     plan(skip_all => 'mapping needs root') if $> != 0;
     my $device = $PLUGIN->map_volume($STORE, $SCFG, 'vm-702-disk-0');

@@ -144,7 +144,9 @@ pub async fn describe(daemon: &Daemon, name: &str) -> Result<VolumeSpec> {
     let mut properties = daemon.control.call(request, Rpc::get_properties).await?.properties;
     // A restored volume does not expire.
     properties.retain(|property| match property.key.as_str() {
-        "expires" | "encryption" => false,
+        "expires" => false,
+        // These have fields of their own, which release 0.1.0 can also restore.
+        "encryption" | "min_in_sync" | "write_through" | "fail_when_degraded" | "chunk_size" => false,
         "class" => property.value != "none",
         _ => property.source == "local",
     });

@@ -10,6 +10,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Deref;
+use tenancy::properties::Property;
 
 /// The version of the format.
 pub const SCHEMA: &str = "config/1";
@@ -165,21 +166,8 @@ enum Scalar<'a> {
 /// Returns whether two values of the property `key` mean the same, like `1G` and `1024MiB`. A value that this
 /// function cannot parse counts as different, so that metad gets to refuse it.
 pub fn is_same_value(key: &str, a: &str, b: &str) -> bool {
-    fn both<T: PartialEq>(a: &str, b: &str, parse: impl Fn(&str) -> Option<T>) -> bool {
-        parse(a).is_some_and(|a| Some(a) == parse(b))
-    }
-    a == b
-        || match key {
-            "throughput" => both(a, b, |text| parse_size(text.strip_suffix("/s").unwrap_or(text)).ok()),
-            "grow_up_to" | "max_volume_size" | "quota" => both(a, b, |text| parse_size(text).ok()),
-            "burst" | "expires_after" => both(a, b, |text| Some(parse_duration(text).ok()?.as_millis())),
-            "iops" | "copies" | "max_snapshots" => both(a, b, |text| text.parse::<u64>().ok()),
-            "overcommit" => both(a, b, |text| text.strip_suffix('%')?.parse::<u64>().ok()),
-            "zones" => both(a, b, |text| {
-                Some(BTreeSet::from_iter(text.split(',').map(|zone| zone.trim().to_owned())))
-            }),
-            _ => false,
-        }
+    let parse = |text| Property::named(key)?.parse(text);
+    a == b || parse(a).is_some_and(|a| Some(a) == parse(b))
 }
 
 /// The whole file. The sections are in the order in which they are applied.

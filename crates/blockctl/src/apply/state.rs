@@ -6,10 +6,13 @@ use crate::error::{Failure, Result, exit};
 use api::v1;
 use client::control::{Control, Rpc};
 use std::collections::{BTreeMap, BTreeSet};
+use tenancy::properties::{Owner, Property};
 
 pub const DEFAULT_POOL: &str = "default";
-/// The properties that a volume inherits continuously unless it has a value of its own.
-pub const INHERITED: [&str; 4] = ["iops", "throughput", "burst", "grow_up_to"];
+/// Returns the keys of the properties that a volume inherits continuously, unless it has a value of its own.
+pub fn inherited() -> impl Iterator<Item = &'static str> {
+    Property::of(Owner::Volume).filter(|property| !property.is_initial()).map(Property::key)
+}
 
 /// The keys and values of a class or project.
 pub type Values = BTreeMap<String, String>;

@@ -3,11 +3,12 @@
 use super::export::size_text;
 use super::file::{Problem, Text, Volume, is_same_value};
 use super::plan::{Consent, Planner, Request, Step, transition, unchangeable};
-use super::state::{INHERITED, VolumeState};
+use super::state::{VolumeState, inherited};
 use api::v1;
 use proto::names::project_of;
 use proto::text::parse_size;
 use std::collections::BTreeMap;
+use tenancy::properties::Property;
 
 /// The properties that only a move changes.
 const PLACEMENT: [&str; 3] = ["pool", "failure_domain", "zones"];
@@ -75,7 +76,12 @@ fn creation(name: &Text, new: &Volume) -> Result<Vec<Step>, Problem> {
         .chain(properties.iter().map(|(key, value)| format!("{key}={value}")))
         .chain(labels.iter().map(|(key, value)| format!("label {key}={value}")))
         .collect();
-    let properties = properties.into_iter().filter(|(key, _)| !REPLICATION.contains(&key.as_str())).collect();
+    properties.retain(|key, _| !REPLICATION.contains(&key.as_str()));
+    // The fields of the request cannot override a class that switches these on.
+    for (key, flag) in [("write_through", new.write_through), ("fail_when_degraded", new.fail_when_degraded)]
+    {
+        properties.extend((flag == Some(false)).then(|| (key.into(), "off".into())));
+    }
     let request = v1::CreateVolumeRequest {
         name: name.to_string(),
         size,
@@ -192,7 +198,7 @@ impl Difference<'_> {
             changes.insert("class", (Some(old.value("class")), Some(class)));
         }
         let Some(properties) = &self.new.properties else { return changes };
-        for key in INHERITED.into_iter().filter(|key| properties.get(key).is_none()) {
+        for key in inherited().filter(|key| properties.get(key).is_none()) {
             changes.extend(old.own(key).map(|value| (key, (Some(value), None))));
         }
         for (key, value) in properties.0.iter().map(|(key, value)| (&**key, &**value)) {
@@ -204,6 +210,9 @@ impl Difference<'_> {
                 // Setting a lifetime again would restart it on every run.
                 "expires_after" if (value == "none") == (old.value("expires") == "none") => {}
                 "expires_after" => drop(changes.insert(key, (None, Some(value)))),
+                // metad would refuse even the present value of a property that cannot be set later.
+                _ if Property::named(key).is_some_and(Property::is_initial)
+                    && is_same_value(key, old.value(key), value) => {}
                 _ if old.own(key).is_some_and(|old| is_same_value(key, old, value)) => {}
                 _ => drop(changes.insert(key, (old.own(key), Some(value)))),
             }

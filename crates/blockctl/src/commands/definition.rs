@@ -17,7 +17,7 @@ pub enum ProjectCommand {
     ///
     /// Its quotas are `quota` (the sum of its volumes' sizes), `max_volume_size`, `max_snapshots` (per volume) and
     /// `overcommit`. Its other properties, such as `class`, `pool` and `iops`, are defaults for its volumes.
-    /// docs/guides/projects.md lists them all.
+    /// docs/reference/properties.md lists them all.
     #[command(after_help = examples!("project create genomics quota=2TiB max_volume_size=100GiB class=standard"))]
     Create(NewDefinition),
     /// Change the quotas or defaults of a project.
@@ -48,7 +48,7 @@ pub enum ProjectCommand {
 pub enum ClassCommand {
     /// Create a class, which is a named set of properties for volumes.
     ///
-    /// docs/guides/projects.md lists the properties.
+    /// docs/reference/properties.md lists the properties.
     #[command(after_help = examples!("class create database pool=nvme iops=20000 snapshot_policy=hourly"))]
     Create(NewDefinition),
     /// Change a class, which may be a preset.

@@ -9,7 +9,7 @@ use std::time::Duration;
 /// Defines the methods for the properties that volumes, classes and projects have in common.
 macro_rules! property_methods {
     () => {
-        /// Sets any property of `docs/guides/projects.md`, in the syntax of the command line. The value `none`
+        /// Sets any property of `docs/reference/properties.md`, in the syntax of the command line. The value `none`
         /// lifts a limit, and `inherit` removes the property.
         pub fn with_property(mut self, key: impl Into<String>, value: impl ToString) -> Self {
             self.properties.insert(key.into(), value.to_string());

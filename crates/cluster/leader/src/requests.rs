@@ -401,6 +401,10 @@ impl Service {
         check_chunk_shift(geometry.chunk_shift)?;
         check_copies(class.copies, class.min_in_sync)?;
         let resolved = state.resolve_new(&name, config, Some(class), None)?;
+        let geometry = Geometry {
+            chunk_shift: resolved.chunk_shift(config).unwrap_or(geometry.chunk_shift),
+            ..geometry
+        };
         // No plan is needed if `apply` will refuse. The refusal is left to `apply`, which recognizes
         // duplicate requests.
         let plan = if state.header().cluster.is_none() || state.volume_named(&name).is_some() {

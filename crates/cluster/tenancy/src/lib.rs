@@ -6,4 +6,5 @@
 #![warn(missing_docs)]
 
 pub mod audit;
+pub mod properties;
 pub mod roles;

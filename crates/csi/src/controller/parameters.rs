@@ -6,6 +6,7 @@ use api::v1 as meta;
 use proto::limits::{COPIES_MAX, NAME_MAX, VOLUME_SIZE_MAX};
 use proto::names::project_of;
 use std::collections::{BTreeMap, HashMap};
+use tenancy::properties::{Owner, Property};
 use tonic::Status;
 
 /// The prefix of the parameters that the sidecars interpret or add.
@@ -14,30 +15,44 @@ pub const KUBERNETES_PREFIX: &str = "csi.storage.k8s.io/";
 const DEFAULT_COPIES: u32 = 3;
 const SIZE_STEP: u64 = 1 << 20;
 const DEFAULT_SIZE: u64 = 1 << 30;
-/// The parameters of a VolumeAttributesClass. They are properties of the volume, whose values metad checks.
-const MUTABLE_KEYS: [&str; 3] = ["iops", "throughput", "burst"];
 
 /// The keys and values of a volume's properties in blockd.
 pub type Properties = BTreeMap<String, String>;
 
 /// Returns the properties that the parameters of a VolumeAttributesClass set.
 pub fn parse_mutable(entries: &HashMap<String, String>) -> Result<Properties> {
+    let limits =
+        Vec::from_iter(Property::of(Owner::Volume).filter(|property| property.is_limit()).map(Property::key));
     let own = entries.iter().filter(|(key, _)| !key.starts_with(KUBERNETES_PREFIX));
-    own.map(|(key, value)| match MUTABLE_KEYS.contains(&key.as_str()) {
+    own.map(|(key, value)| match limits.contains(&key.as_str()) {
         true => Ok((key.clone(), value.clone())),
         false => Err(Status::invalid_argument(format!(
             "the parameter {key} is unknown; the parameters of a VolumeAttributesClass are {}",
-            MUTABLE_KEYS.join(", ")
+            limits.join(", ")
         ))),
     })
     .collect()
+}
+
+/// Returns the properties that a StorageClass can set, by their keys in camel case.
+fn class_properties() -> BTreeMap<String, Property> {
+    // Kubernetes decides about the size and the end of its volumes. `encrypted` stands for `encryption`.
+    let excluded = [Property::GrowUpTo, Property::ExpiresAfter, Property::Encryption];
+    let camel_case = |key: &str| {
+        let mut words = key.split('_');
+        let first = words.next().unwrap_or_default().to_owned();
+        words.fold(first, |key, word| key + &word[..1].to_uppercase() + &word[1..])
+    };
+    let all = Property::of(Owner::Volume).filter(|property| !excluded.contains(property));
+    all.map(|property| (camel_case(property.key()), property)).collect()
 }
 
 #[derive(Default, Debug)]
 pub struct Parameters {
     pub project: Option<String>,
     pub class: Option<String>,
-    pub snapshot_policy: Option<String>,
+    /// The properties that the driver only passes on.
+    properties: Properties,
     pub copies: Option<u32>,
     pub min_in_sync: Option<u32>,
     pub write_through: bool,
@@ -69,7 +84,7 @@ impl Parameters {
             match (key.as_str(), value.as_str()) {
                 (PROJECT_KEY, _) => parsed.project = name(PROJECT_MAX)?,
                 ("class", _) => parsed.class = name(NAME_MAX)?,
-                ("snapshotPolicy", _) => parsed.snapshot_policy = name(NAME_MAX)?,
+
                 ("copies", _) => parsed.copies = Some(count()?),
                 ("minInSync", _) => parsed.min_in_sync = Some(count()?),
                 ("writeThrough", _) => parsed.write_through = flag()?,
@@ -78,11 +93,15 @@ impl Parameters {
                 ("locality", "required") => parsed.locality_required = true,
                 ("locality", _) => return Err(invalid("preferred or required")),
                 (MKFS_OPTIONS_KEY, _) => parsed.mkfs_options = Some(value.clone()),
+                _ if let Some(property) = class_properties().get(key) => {
+                    property.parse(value).ok_or_else(|| invalid(property.spec().values))?;
+                    parsed.properties.insert(property.key().into(), value.clone());
+                }
                 _ => {
+                    let properties = Vec::from_iter(class_properties().into_keys()).join(", ");
                     return Err(Status::invalid_argument(format!(
-                        "the parameter {key} is unknown; the known parameters are copies, minInSync, \
-                         writeThrough, encrypted, locality, {MKFS_OPTIONS_KEY}, class, {PROJECT_KEY}, \
-                         snapshotPolicy and {KUBERNETES_PREFIX}*"
+                        "the parameter {key} is unknown; the known parameters are {properties}, encrypted, \
+                         locality, {MKFS_OPTIONS_KEY}, {PROJECT_KEY} and {KUBERNETES_PREFIX}*"
                     )));
                 }
             }
@@ -97,10 +116,12 @@ impl Parameters {
         let class = self.class.clone().or_else(|| self.project.is_none().then(|| "none".into()));
         // `off` would override the class and the project, and metad would refuse it for an encrypted source.
         let encryption = self.encrypted.then(|| "on".into());
-        let own =
-            [("class", class), ("snapshot_policy", self.snapshot_policy.clone()), ("encryption", encryption)];
+        let own = [("class", class), ("encryption", encryption)];
         let own = own.into_iter().filter_map(|(key, value)| Some((key.into(), value?)));
-        meta::VolumeConfig { properties: own.chain(mutable.clone()).collect(), ..Default::default() }
+        meta::VolumeConfig {
+            properties: own.chain(self.properties.clone()).chain(mutable.clone()).collect(),
+            ..Default::default()
+        }
     }
 
     /// Returns the `copies` for the request that clones `source`. With 0, the clone takes the copies of its class or
@@ -109,7 +130,7 @@ impl Parameters {
         let may_inherit = self.class.is_some() || self.project.is_some();
         if !may_inherit || self.copies.is_some() || self.min_in_sync.is_some() {
             Ok(self.effective_copies(nodes))
-        } else if self.write_through == source.write_through {
+        } else if source.write_through || !self.write_through {
             Ok(0)
         } else {
             Err(Status::invalid_argument(format!(
@@ -144,7 +165,8 @@ impl Parameters {
         } else if self.min_in_sync.is_some_and(|minimum| minimum != volume.min_in_sync) {
             Some(format!("minInSync is {}", volume.min_in_sync))
         } else {
-            (self.write_through != volume.write_through)
+            let is_inherited = volume.write_through && (self.class.is_some() || self.project.is_some());
+            (self.write_through != volume.write_through && !is_inherited)
                 .then(|| format!("writeThrough is {}", volume.write_through))
         }
     }
@@ -198,6 +220,20 @@ impl SizeRange {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_storage_class_passes_on_the_properties_of_a_volume() {
+        let parse = |key: &str, value: &str| Parameters::parse(&[(key.into(), value.into())].into());
+        assert_eq!(
+            parse("chunkSize", "64MiB").unwrap().config(&Properties::new()).properties["chunk_size"],
+            "64MiB"
+        );
+        assert!(parse("chunkSize", "65MiB").is_err() && parse("expiresAfter", "1d").is_err());
+        let chart = include_str!("../../../../deploy/helm/blockd-csi/values.schema.json");
+        for key in class_properties().keys() {
+            assert!(chart.contains(&format!("\"{key}\": {{")), "the chart refuses {key}");
+        }
+    }
 
     #[test]
     fn invalid_parameters_are_refused_with_the_alternatives() {

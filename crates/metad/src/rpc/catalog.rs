@@ -3,7 +3,7 @@
 use super::cluster::refused;
 use api::v1;
 use leader::AdminRequest;
-use meta::catalog::{CatalogRequest, Config, Edits, Owner, WriteMode, property};
+use meta::catalog::{CatalogRequest, Config, Edits, Owner, Property, Value, WriteMode, property};
 use std::collections::BTreeMap;
 use tonic::Status;
 
@@ -38,4 +38,22 @@ pub fn delete(owner: Owner, request: &v1::DeleteDefinitionRequest) -> AdminReque
 
 pub fn list(owner: Owner) -> AdminRequest {
     AdminRequest::Catalog(CatalogRequest::List { owner })
+}
+
+/// Returns the configuration of a new volume. The settings that have fields of their own in the request count as the
+/// volume's own properties, so that its class and its project do not override them.
+pub fn config_of_new(request: &v1::CreateVolumeRequest) -> Result<Config, Status> {
+    let mut config = config(request.config.as_ref())?;
+    let number = |number| (number != 0).then_some(Value::Number(number));
+    let switch = |is_on: bool| is_on.then(|| Value::switch(true));
+    let fields = [
+        (Property::MinInSync, number(request.min_in_sync.into())),
+        (Property::ChunkSize, number(request.chunk_bytes)),
+        (Property::WriteThrough, switch(request.write_through)),
+        (Property::FailWhenDegraded, switch(request.fail_when_degraded)),
+    ];
+    for (property, value) in fields.into_iter().filter(|(_, value)| value.is_some()) {
+        config.properties.entry(property).or_insert(value);
+    }
+    Ok(config)
 }

@@ -457,7 +457,7 @@ impl ClusterService for ClusterRpc {
             size: args.size,
             chunk_shift: chunk_shift(args.chunk_bytes)?,
             class: class(&args)?,
-            config: catalog::config(args.config.as_ref())?,
+            config: catalog::config_of_new(&args)?,
             prefer: (args.near != 0).then_some(NodeId(args.near)),
             name: args.name,
         };

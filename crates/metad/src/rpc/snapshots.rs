@@ -51,12 +51,13 @@ pub fn clone(request: v1::CloneVolumeRequest) -> Result<AdminRequest, Status> {
         min_in_sync: request.min_in_sync,
         write_through: request.write_through,
         fail_when_degraded: request.fail_when_degraded,
+        config: request.config,
         ..v1::CreateVolumeRequest::default()
     };
-    let class = if request.copies == 0 { None } else { Some(class(&settings)?) };
+    let class = Some(class(&settings)?).filter(|_| request.copies != 0);
     Ok(AdminRequest::VolumeClone {
         id: implicit_snapshot_id(&request.request_id)?,
-        config: super::catalog::config(request.config.as_ref())?,
+        config: super::catalog::config_of_new(&settings)?,
         source: request.source,
         snapshot: (!request.snapshot.is_empty()).then_some(request.snapshot),
         name: request.name,

@@ -21,6 +21,8 @@ const PURE_CRATES: &[&str] = &[
     "nbd",
     "node",
     "meta",
+    "leader",
+    "schema",
     "oracle",
     "schedule",
     "snapshot-stream",

@@ -30,7 +30,7 @@ impl World {
             self.schedule(Span::millis(1), Scheduled::Start { host: i });
         }
         if self.scenario.shards != [1] {
-            self.metad.apply_directly(Op::LevelRaise { to: proto::compat::FeatureLevel::SHARDS });
+            self.metad.apply_directly(Op::LevelRaise { to: proto::compat::FeatureLevel::NEWEST });
         }
         self.create_pools();
         self.allow_encryption();
@@ -60,7 +60,7 @@ impl World {
     fn choose_rebuild_pace(&mut self) {
         let choice = proto::checksum::xxh3(self.scenario.seed, b"rebuild_pace") % 4;
         if let Some(&pace) = meta::RebuildPace::ALL.get(choice as usize) {
-            self.metad.apply_directly(Op::LevelRaise { to: proto::compat::FeatureLevel::SHARDS });
+            self.metad.apply_directly(Op::LevelRaise { to: proto::compat::FeatureLevel::NEWEST });
             self.metad.apply_directly(Op::SettingSet { setting: meta::Setting::RebuildPace(pace) });
         }
     }

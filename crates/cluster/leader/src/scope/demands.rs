@@ -138,13 +138,12 @@ fn sets_reserved_label(request: &AdminRequest) -> bool {
 
 /// Returns false for a `SetVolume` call, unless it changes only the I/O limits of a volume that the caller `owns`.
 pub(super) fn is_provisioning(request: &AdminRequest, owns: impl Fn(&str) -> bool) -> bool {
-    let is_io_limit = |key: &Property| matches!(key, Property::Iops | Property::Throughput | Property::Burst);
     match request {
         AdminRequest::VolumeSet { .. } => false,
         AdminRequest::Catalog(CatalogRequest::Configure { name, change, config }) => {
             let is_rest_kept =
                 *change == Default::default() && config.labels.is_empty() && config.remove_labels.is_empty();
-            is_rest_kept && config.properties.keys().all(is_io_limit) && owns(name)
+            is_rest_kept && config.properties.keys().all(|key| key.is_limit()) && owns(name)
         }
         _ => true,
     }
@@ -201,7 +200,7 @@ fn is_looser(state: &MetaState, new: Option<&str>, old: Option<&str>) -> bool {
     if requires(old) && !requires(new) {
         return true;
     }
-    Property::ALL.into_iter().filter(|property| property.is_limit()).any(|property| {
+    Property::all().filter(|property| property.is_limit()).any(|property| {
         let (new, old) = (limit(new, property), limit(old, property));
         match property {
             Property::Burst => is_throttled && new.unwrap_or(0) > old.unwrap_or(0),

@@ -460,7 +460,8 @@ impl Op {
         match self {
             Op::SettingSet { setting: Setting::RebuildPace(_) } => FeatureLevel::SHARDS,
             Op::Provision { .. } | Op::Pools(_) => FeatureLevel::PROVISIONING,
-            Op::Catalog(_) | Op::Keys(_) | Op::Records(_) => FeatureLevel::PROVISIONING,
+            Op::Catalog(op) => op.level(),
+            Op::Keys(_) | Op::Records(_) => FeatureLevel::PROVISIONING,
             Op::Inventory { branches, .. } if branches.iter().any(|branch| branch.label.key.is_some()) => {
                 FeatureLevel::PROVISIONING
             }

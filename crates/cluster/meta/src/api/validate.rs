@@ -5,25 +5,9 @@ use proto::limits::{
     CHUNK_SHIFT_MAX, CHUNK_SHIFT_MIN, COPIES_MAX, NAME_MAX, VOLUME_SIZE_MAX, VOLUME_SIZE_MIN,
     VOLUME_SIZE_STEP,
 };
+pub use proto::names::NameError;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-
-/// The reason why a name is invalid.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize, thiserror::Error)]
-pub enum NameError {
-    /// The name has no characters.
-    #[error("the name is empty")]
-    Empty,
-    /// The name exceeds [`NAME_MAX`] bytes.
-    #[error("the name is longer than {NAME_MAX} bytes")]
-    TooLong,
-    /// The name contains a character that is not allowed.
-    #[error("a name may contain only letters, digits, '-', '_' and '.'")]
-    Character,
-    /// The name would look like a command-line option or a relative path.
-    #[error("a name must not begin with '-' or '.'")]
-    First,
-}
 
 /// Checks a name: 1 to [`NAME_MAX`] ASCII letters, digits, `-`, `_` or `.`, not beginning with `-` or `.`.
 ///
@@ -31,18 +15,8 @@ pub enum NameError {
 ///
 /// Returns [`AdminRefusal::BadName`] with the rule that was violated.
 pub fn check_name(name: &str) -> Result<(), AdminRefusal> {
-    let fault = if name.is_empty() {
-        NameError::Empty
-    } else if name.len() > NAME_MAX {
-        NameError::TooLong
-    } else if !name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.')) {
-        NameError::Character
-    } else if name.starts_with(['-', '.']) {
-        NameError::First
-    } else {
-        return Ok(());
-    };
-    Err(AdminRefusal::BadName { name: name.chars().take(2 * NAME_MAX).collect(), fault })
+    proto::names::check(name)
+        .map_err(|fault| AdminRefusal::BadName { name: name.chars().take(2 * NAME_MAX).collect(), fault })
 }
 
 /// Returns the valid volume size that is closest to `size`, in bytes.

@@ -229,6 +229,9 @@ impl MetaState {
                 (Property::Copies, Some(_)) => {
                     change.copies = number.and_then(|copies| copies.try_into().ok())
                 }
+                (Property::MinInSync, Some(_)) => {
+                    change.min_in_sync = number.and_then(|minimum| minimum.try_into().ok())
+                }
                 (Property::ExpiresAfter, Some(_)) => {
                     entry.expiry = number.map(|lifetime| self.expiry_after(at, lifetime))
                 }

@@ -1,7 +1,7 @@
 //! Projects, classes and labels, and the properties that volumes get from them.
 //!
 //! A *project* owns the volumes whose names begin with `PROJECT/`, and has quotas and defaults. A *class* is a named set
-//! of properties. [`property`] lists the properties, and `resolve` has the rules of inheritance. See
+//! of properties. [`tenancy::properties`] lists the properties, and `resolve` has the rules of inheritance. See
 //! `docs/guides/projects.md`.
 //!
 //! # Invariants
@@ -19,28 +19,18 @@ mod quota;
 mod resolve;
 mod text;
 
-pub use property::{Edits, Properties, Property, Value};
 pub use resolve::Source;
+pub use tenancy::properties::{Edits, Owner, Properties, Property, Value};
 pub use text::{CatalogEvent, CatalogRefusal};
 
 use crate::api::command::Plan;
 use crate::state::model::{Class, ClassChange};
 use crate::state::pools::Placement;
+use proto::compat::FeatureLevel;
 use proto::keys::WrappedKey;
 use proto::{BranchId, Generation, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The kinds of object that have properties.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum Owner {
-    /// A project.
-    Project,
-    /// A class.
-    Class,
-    /// A volume.
-    Volume,
-}
 
 /// A project or a class.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -137,6 +127,15 @@ pub struct Resolved {
     pub key: Option<WrappedKey>,
 }
 
+impl Resolved {
+    /// Returns the base-2 logarithm of the chunk size that the request's `config`, the class or the project sets.
+    pub fn chunk_shift(&self, config: &Config) -> Option<u8> {
+        let own = config.properties.get(&Property::ChunkSize).and_then(Option::as_ref);
+        let inherited = self.entry.initial.get(&Property::ChunkSize).map(|(size, _)| size);
+        own.or(inherited)?.number()?.checked_ilog2()?.try_into().ok()
+    }
+}
+
 /// A change of the catalog. `owner` is a project or a class.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
@@ -151,6 +150,24 @@ pub enum CatalogOp {
     Configure { volume: VolumeId, change: ClassChange, config: Config },
     /// Moves a volume to the trash if it has expired and is not in use.
     Expire { volume: VolumeId },
+}
+
+impl CatalogOp {
+    /// Returns the lowest feature level that knows all properties in the operation.
+    pub(crate) fn level(&self) -> FeatureLevel {
+        let properties: Vec<_> = match self {
+            CatalogOp::Define { edits, .. } => edits.keys().collect(),
+            CatalogOp::Configure { config, .. } => config.properties.keys().collect(),
+            CatalogOp::Create { resolved, .. } => {
+                resolved.entry.local.keys().chain(resolved.entry.initial.keys()).collect()
+            }
+            CatalogOp::Delete { .. } | CatalogOp::Expire { .. } => Vec::new(),
+        };
+        properties
+            .into_iter()
+            .map(|property| property.spec().level)
+            .fold(FeatureLevel::PROVISIONING, Ord::max)
+    }
 }
 
 /// An administrator's request that concerns the catalog. `owner` is a project or a class.

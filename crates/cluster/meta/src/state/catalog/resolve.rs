@@ -7,12 +7,13 @@ use super::encryption;
 use super::property::{self, PRESETS, domain_value};
 use super::{CatalogRefusal, Config, Definition, Entry, Owner, Properties, Property, Resolved, Value};
 use crate::api::refusal::AdminRefusal;
-use crate::api::validate::check_labels;
+use crate::api::validate::{check_copies, check_labels};
 use crate::state::MetaState;
 use crate::state::keys::KeyRefusal;
-use crate::state::model::{Class, ClassChange};
+use crate::state::model::{Branch, Class, ClassChange};
 use crate::state::pools::{FailureDomain, Placement};
 use proto::VolumeId;
+use proto::limits::CHUNK_SHIFT_DEFAULT;
 use proto::names::project_of;
 use proto::qos::Limits;
 use proto::text::format_date;
@@ -21,6 +22,10 @@ use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use tenancy::properties::Inheritance;
+
+/// The properties that say when a write completes.
+const WRITE_RULES: [Property; 3] = [Property::MinInSync, Property::WriteThrough, Property::FailWhenDegraded];
 
 /// The origin of a volume's value.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -213,10 +218,14 @@ impl MetaState {
         local.extend(initial.iter().map(|(property, (value, _))| (*property, value.clone())));
 
         let layers = self.layers(name, Some(&local));
+        // A clone that chooses its copies gives up the other replication settings of its source too.
+        let is_like_source = |property: Property| {
+            model.is_some()
+                && property.spec().inheritance == Inheritance::LikeSource
+                && !(class.is_some() && WRITE_RULES.contains(&property))
+        };
         let mut take = |property| {
-            let is_kept = |source: &Source| {
-                model.is_some() && property < Property::SnapshotPolicy && *source != Source::Local
-            };
+            let is_kept = |source: &Source| is_like_source(property) && *source != Source::Local;
             let (value, source) = layers.get(property).filter(|(_, source)| !is_kept(source))?;
             if source != Source::Local {
                 initial.insert(property, (value.clone(), source));
@@ -225,16 +234,22 @@ impl MetaState {
         };
         let placement =
             self.placement_with(source.map(|source| self.placement(source)).unwrap_or_default(), &mut take);
-        let is_explicit = class.is_some_and(|class| !class.automatic);
-        let inherited = || Some(self.branches[&self.volumes[&source?].branch].class);
-        let mut class = class.or_else(inherited).unwrap_or_default();
-        if !is_explicit
-            && let Some(copies) =
-                take(Property::Copies).and_then(|copies| u8::try_from(copies.number()?).ok())
-        {
-            class = class.with(ClassChange { copies: Some(copies), min_in_sync: None });
-        } else if class.automatic && source.is_none_or(|source| self.placement(source) != placement) {
-            class = class.adjusted_to(self.automatic_copies_in(&placement));
+        let class = self.replication_with(class, source, &placement, &mut take)?;
+        let chunk_size =
+            |volume| Value::Number(self.branches[&self.volumes[&volume].branch].geometry.chunk_bytes());
+        match source.map(chunk_size) {
+            None => drop(take(Property::ChunkSize)),
+            Some(size) if local.get(&Property::ChunkSize).is_none_or(|own| *own == size) => {}
+            Some(size) => {
+                let property = Property::ChunkSize;
+                let expected = format!("{}, as in the source of the clone", property.format(&size));
+                return Err(CatalogRefusal::BadValue {
+                    property,
+                    value: property.format(&local[&property]),
+                    expected,
+                }
+                .into());
+            }
         }
         let policy = take(Property::SnapshotPolicy).and_then(|policy| policy.name().map(String::from));
         let expires_after_ms = take(Property::ExpiresAfter).and_then(|lifetime| lifetime.number());
@@ -250,6 +265,34 @@ impl MetaState {
         });
         let entry = Entry { local, initial, labels: config.labels.clone(), expiry: None };
         Ok(Resolved { class, placement, policy, expires_after_ms, entry, key })
+    }
+
+    /// Returns the replication settings of the request, or else of `source`, with the properties that `get` yields.
+    fn replication_with(
+        &self,
+        requested: Option<Class>,
+        source: Option<VolumeId>,
+        placement: &Placement,
+        mut get: impl FnMut(Property) -> Option<Value>,
+    ) -> Result<Class, AdminRefusal> {
+        let inherited = || Some(self.branches[&self.volumes[&source?].branch].class);
+        let mut class = requested.or_else(inherited).unwrap_or_default();
+        let count = |value: Option<Value>| u8::try_from(value?.number()?).ok();
+        let is_explicit = requested.is_some_and(|class| !class.automatic);
+        let copies = if is_explicit { None } else { count(get(Property::Copies)) };
+        let [min_in_sync, write_through, fails] = WRITE_RULES.map(get);
+        let min_in_sync = count(min_in_sync);
+        if copies.is_some() || min_in_sync.is_some() {
+            // A minimum asks for redundancy that fewer copies might not provide, so it also ends automatic copies.
+            class = class.with(ClassChange { copies: copies.or(Some(class.copies)), min_in_sync });
+            check_copies(class.copies, class.min_in_sync)?;
+        } else if class.automatic && source.is_none_or(|source| self.placement(source) != *placement) {
+            class = class.adjusted_to(self.automatic_copies_in(placement));
+        }
+        class.write_through = write_through.map_or(class.write_through, |value| value == Value::switch(true));
+        class.wait_when_degraded =
+            fails.map_or(class.wait_when_degraded, |value| value == Value::switch(false));
+        Ok(class)
     }
 
     /// Returns the limits that are set on the volume itself.
@@ -296,7 +339,7 @@ impl MetaState {
     pub fn property_views(&self, volume: VolumeId) -> Vec<v1::PropertyValue> {
         let (layers, entry) =
             (self.layers_of(volume), self.catalog_entry(volume).cloned().unwrap_or_default());
-        let class = self.branches[&self.volumes[&volume].branch].class;
+        let Branch { class, geometry, .. } = self.branches[&self.volumes[&volume].branch];
         let Placement { pool, domain, zones } = self.placement(volume);
         let names =
             |names: BTreeSet<String>| if names.is_empty() { Value::None } else { Value::Names(names) };
@@ -312,6 +355,18 @@ impl MetaState {
             ),
             (Property::Pool, Value::Name(pool.clone()), pool == Placement::default().pool),
             (Property::Copies, Value::Number(class.copies.into()), class.automatic),
+            (
+                Property::MinInSync,
+                Value::Number(class.min_in_sync.into()),
+                class.min_in_sync == Class::of_copies(class.copies).min_in_sync,
+            ),
+            (Property::WriteThrough, Value::switch(class.write_through), !class.write_through),
+            (Property::FailWhenDegraded, Value::switch(!class.wait_when_degraded), class.wait_when_degraded),
+            (
+                Property::ChunkSize,
+                Value::Number(geometry.chunk_bytes()),
+                geometry.chunk_shift == CHUNK_SHIFT_DEFAULT,
+            ),
             (Property::FailureDomain, domain_value(domain), domain == FailureDomain::Node),
             (Property::Zones, names(zones), false),
             (Property::Encryption, encryption, is_plain),
@@ -334,17 +389,14 @@ impl MetaState {
         let source =
             entry.initial.get(&Property::ExpiresAfter).map_or(Source::Local, |(_, source)| source.clone());
         let (value, source) = expiry.map_or(("none".into(), Source::Default), |date| (date, source));
-        let current = Property::ALL
-            .into_iter()
-            .filter(|p| !p.is_initial() && p.applies_to(Owner::Class))
-            .map(|property| {
-                let (value, source) = layers.get(property).unwrap_or((&Value::None, Source::Default));
-                v1::PropertyValue {
-                    key: property.key().into(),
-                    value: property.format(value),
-                    source: source.to_string(),
-                }
-            });
+        let current = Property::of(Owner::Class).filter(|property| !property.is_initial()).map(|property| {
+            let (value, source) = layers.get(property).unwrap_or((&Value::None, Source::Default));
+            v1::PropertyValue {
+                key: property.key().into(),
+                value: property.format(value),
+                source: source.to_string(),
+            }
+        });
         initial
             .chain([v1::PropertyValue { key: "expires".into(), value, source: source.to_string() }])
             .chain(current)

@@ -1,27 +1,15 @@
 //! The events and refusals of the catalog, and their wording.
 
-use super::property::exact_size;
 use super::{Owner, Property, Source};
 use crate::api::refusal::AdminRefusal;
 use proto::ErrorCode;
 use proto::text::format_size;
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use tenancy::properties::{Change, exact_size};
 
 /// The number of users that a refusal names.
 const USERS_SHOWN: usize = 5;
-
-impl Owner {
-    pub(super) fn capitalized(self) -> &'static str {
-        ["Project", "Class", "Volume"][self as usize]
-    }
-}
-
-impl fmt::Display for Owner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.capitalized().to_lowercase())
-    }
-}
 
 /// An event. Variants are stored by position, so new ones go at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -145,10 +133,7 @@ impl CatalogRefusal {
     pub fn text(&self) -> (String, String, String) {
         match self {
             CatalogRefusal::UnknownProperty { owner, key } => {
-                let keys = Property::ALL
-                    .into_iter()
-                    .filter(|property| property.applies_to(*owner))
-                    .map(Property::key);
+                let keys = Property::of(*owner).map(Property::key);
                 let keys = format!("its properties are {}", Vec::from_iter(keys).join(", "));
                 (
                     format!("A {owner} has no property {key:?}"),
@@ -164,18 +149,10 @@ impl CatalogRefusal {
             CatalogRefusal::OnlyAtCreation { name, property } => (
                 format!("Cannot change {property} of volume {name} in this way"),
                 "a volume takes this property from its class or project only when it is created".into(),
-                match property {
-                    Property::SnapshotPolicy => {
-                        "use blockctl policy attach and blockctl policy detach".into()
-                    }
-                    Property::Class | Property::Copies | Property::ExpiresAfter => {
-                        "give a value instead of inherit".into()
-                    }
-                    Property::Encryption => {
-                        "to encrypt it, clone it with --encrypt and flatten the clone; see docs/guides/encryption.md"
-                            .into()
-                    }
-                    _ => format!("blockctl volume move {name} --help"),
+                match property.spec().change {
+                    Change::Set => "give a value instead of inherit".into(),
+                    Change::Other(advice) => advice.into(),
+                    Change::Move => format!("blockctl volume move {name} --help"),
                 },
             ),
             CatalogRefusal::NotFound { owner, name } => (

@@ -242,3 +242,34 @@ fn an_expired_volume_goes_to_the_trash_once_it_is_detached_and_stays_restored() 
     fleet.run(Span::secs(90));
     assert_eq!((fleet.state.volumes().len(), fleet.event_messages("VolumeExpired").len()), (3, 1));
 }
+
+#[test]
+fn a_class_sets_the_write_rules_and_the_chunk_size_once_the_level_allows_it() {
+    let mut fleet = fleet(3);
+    let strict = "min_in_sync=3 write_through=on fail_when_degraded=on chunk_size=16MiB";
+    let settings = |fleet: &mut Fleet, name| {
+        let volume = fleet.show(name);
+        (volume.min_in_sync, volume.write_through, volume.wait_when_degraded, volume.chunk_bytes / MIB)
+    };
+    // A volume's own values need no new format.
+    fleet.create_with("own", 1, strict).unwrap();
+    assert_eq!(fleet.define(Owner::Class, "strict", strict), Err(ErrorCode::FEATURE_LEVEL_TOO_LOW));
+    fleet
+        .admin(AdminRequest::Versions {
+            metads: [(1, Some(proto::compat::Build::reported("test", 1, 4)))].into(),
+        })
+        .unwrap();
+    fleet.define(Owner::Class, "strict", strict).unwrap();
+    fleet.create_with("v", 1, "class=strict").unwrap();
+    fleet.clone_with("v", "clone", "").unwrap();
+    for name in ["own", "v", "clone"] {
+        assert_eq!(settings(&mut fleet, name), (3, true, false, 16), "{name}");
+    }
+
+    fleet.create_with("loose", 1, "class=strict min_in_sync=1 write_through=off chunk_size=32MiB").unwrap();
+    assert_eq!(settings(&mut fleet, "loose"), (1, false, false, 32));
+    fleet.clone_with("loose", "tight", "class=strict").unwrap();
+    assert_eq!(settings(&mut fleet, "tight"), (3, true, false, 32));
+    assert!(fleet.create_with("pair", 1, "class=strict copies=2").is_err());
+    assert!(fleet.clone_with("v", "coarse", "chunk_size=1GiB").is_err());
+}

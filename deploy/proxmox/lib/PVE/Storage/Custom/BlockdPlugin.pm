@@ -127,14 +127,16 @@ my sub size_option($bytes) {
     return sprintf('--size=%d', max(MIN_VOLUME_BYTES, ceil($bytes / SECTOR_BYTES) * SECTOR_BYTES));
 }
 
-# Without the option, the class, the project or the source of a clone decides.
-my sub encryption_option($scfg) {
-    return $scfg->{'blockd-encrypt'} ? '--set=encryption=on' : ();
+# Without these options, the class, the project or the source of a clone decides.
+my sub property_options($scfg) {
+    my @properties = split(' ', $scfg->{'blockd-properties'} // '');
+    push @properties, 'encryption=on' if $scfg->{'blockd-encrypt'};
+    return map { "--set=$_" } @properties;
 }
 
 my sub volume_options($scfg) {
     my @given = grep { defined($scfg->{"blockd-$_"}) } qw(class copies);
-    return ((map { "--$_=" . $scfg->{"blockd-$_"} } @given), encryption_option($scfg));
+    return ((map { "--$_=" . $scfg->{"blockd-$_"} } @given), property_options($scfg));
 }
 
 # Configuration
@@ -154,7 +156,7 @@ sub plugindata($class, @) {
         content => [{ map { $_ => 1 } @content }, { images => 1, rootdir => 1 }],
         format => [{ raw => 1 }, 'raw'],
         meta => { 'display-name' => 'blockd' },
-        'advanced-properties' => { map { ("blockd-$_" => 1) } qw(kernel prefix project) },
+        'advanced-properties' => { map { ("blockd-$_" => 1) } qw(kernel prefix project properties) },
         'sensitive-properties' => {},
     };
 }
@@ -198,6 +200,13 @@ sub properties(@) {
             pattern => '[A-Za-z0-9][A-Za-z0-9_-]*',
             maxLength => 32,
         },
+        'blockd-properties' => {
+            title => 'Properties',
+            description => 'Properties of new volumes, as KEY=VALUE with spaces between them.'
+                . ' They override the class and the project.',
+            type => 'string',
+            pattern => '[a-z_]+=\S+(?: [a-z_]+=\S+)*',
+        },
         'blockd-project' => {
             title => 'Project',
             description => 'The blockd project that owns the volumes. Its quota is the size of'
@@ -211,7 +220,7 @@ sub properties(@) {
 
 sub options(@) {
     my @optional = qw(nodes disable shared content bwlimit);
-    push @optional, map { "blockd-$_" } qw(class copies encrypt kernel);
+    push @optional, map { "blockd-$_" } qw(class copies encrypt kernel properties);
     return {
         (map { $_ => { optional => 1 } } @optional),
         (map { $_ => { optional => 1, fixed => 1 } } qw(blockd-prefix blockd-project)),
@@ -223,6 +232,10 @@ my sub check_definitions($storeid, $scfg) {
     for my $kind (qw(project class)) {
         my $name = $scfg->{"blockd-$kind"} // next;
         blockctl("use $kind $name for storage '$storeid'", [$kind, 'show', $name]);
+    }
+    if (defined($scfg->{'blockd-properties'})) {
+        my @create = (qw(volume create --dry-run --size=1MiB), volume_name($scfg, "check-$$"));
+        blockctl("use the properties of storage '$storeid'", [@create, volume_options($scfg)]);
     }
     return;
 }
@@ -402,7 +415,7 @@ sub clone_image($class, $scfg, $storeid, $volname, $vmid, $snapname = undef, @) 
         if $source !~ /\@/;
     # Without a class, a clone is configured like its source.
     my @options =
-        defined($scfg->{'blockd-class'}) ? volume_options($scfg) : encryption_option($scfg);
+        defined($scfg->{'blockd-class'}) ? volume_options($scfg) : property_options($scfg);
     my $command = sub($name) { ("clone $source", [qw(volume clone), $source, $name, @options]) };
     return create_named($storeid, $scfg, $vmid, undef, $command);
 }
