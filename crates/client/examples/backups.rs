@@ -6,7 +6,7 @@
 //!     blockctl --dir /tmp/dev repository add nas /tmp/dev-backups
 //!     cargo run -p client --example backups -- /tmp/dev/m1/admin.sock nas
 
-use client::backup::tiers::{Action, Rule, Tier, TierConfig};
+use client::v1::{LifecycleAction, LifecycleRule, TierLevel};
 use client::{Cluster, MIB, Volume};
 use std::error::Error;
 
@@ -31,28 +31,23 @@ pub async fn run(metad_socket: &str, repository: &str) -> Result<(), Box<dyn Err
     let copy = cluster.restore_backup(repository, &backup.id, copy).await?;
     assert_eq!((copy.size, copy.labels["restored"].as_str()), (32 * MIB, "yes"));
 
-    let tier =
-        |location: &str, cost_per_gb| TierConfig { location: location.into(), max_bytes: None, cost_per_gb };
-    cluster.set_tier(Tier::Hot, tier("default", 0.10)).await?;
-    cluster.set_tier(Tier::Cold, tier(repository, 0.01)).await?;
-    let archive = Rule {
+    cluster.set_tier(TierLevel::Hot, "default", None, 0.10).await?;
+    cluster.set_tier(TierLevel::Cold, repository, None, 0.01).await?;
+    let archive = LifecycleRule {
+        name: "archive".into(),
         enabled: true,
-        snapshots: false,
         pattern: Some("survey*".into()),
-        selector: None,
-        from: None,
         min_age_ms: Some(90 * DAY_MS),
-        min_bytes: None,
         max_accesses_per_day: Some(0.1),
-        action: Action::Move(Tier::Cold),
-        changed_ms: 0,
+        action: LifecycleAction::MoveToCold.into(),
+        ..LifecycleRule::default()
     };
-    cluster.set_lifecycle_rule("archive", archive).await?;
+    cluster.set_lifecycle_rule(archive).await?;
     // The volumes are too young for the rule, so this example moves one by hand.
     assert!(cluster.plan_lifecycle(None).await?.is_empty());
 
     let mut events = cluster.watch_lifecycle_events().await?;
-    for tier in [Tier::Cold, Tier::Hot] {
+    for tier in [TierLevel::Cold, TierLevel::Hot] {
         cluster.move_to_tier("survey", tier).await?;
         assert_eq!(cluster.volume_tier("survey").await?, Some(tier));
         println!("{}", events.recv().await?.text);

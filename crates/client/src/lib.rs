@@ -32,9 +32,7 @@ pub mod memory_server;
 pub mod nbd_client;
 mod nbd_tls;
 pub mod records;
-pub mod selector;
 mod survey;
-pub mod tiers;
 pub mod uri;
 
 pub use api::v1;
@@ -42,6 +40,7 @@ pub use backup;
 pub use cluster::{
     Class, Cluster, Destination, Error, FailureDomain, JobId, Project, Result, Volume, VolumeMetrics, Watch,
 };
+pub use schema::selector;
 
 /// The bytes in a megabyte, the usual unit of throughput.
 pub const MB: u64 = 1_000_000;

@@ -29,7 +29,7 @@ const WATCH_QUEUE: usize = 1024;
 
 /// The result of an admin request, or `None` if this metad is not the leader.
 pub type AdminResult = Option<Result<AdminResponse, AdminRefusal>>;
-type Read = Box<dyn FnOnce(&MetaState) + Send>;
+type Read = Box<dyn FnOnce(&MetaState, u64) + Send>;
 
 /// A message to the driver task. Most variants correspond to a method of [`Driver`].
 pub enum DriverCall {
@@ -165,8 +165,16 @@ impl Driver {
         &self,
         read: impl FnOnce(&MetaState) -> T + Send + 'static,
     ) -> Result<T, ShuttingDown> {
+        self.read_with_time(|state, _| read(state)).await
+    }
+
+    /// Like [`Driver::read`], but also passes the cluster's clock in Unix milliseconds.
+    pub async fn read_with_time<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&MetaState, u64) -> T + Send + 'static,
+    ) -> Result<T, ShuttingDown> {
         let (done, wait) = oneshot::channel();
-        self.send(DriverCall::Read(Box::new(move |state| drop(done.send(read(state))))));
+        self.send(DriverCall::Read(Box::new(move |state, now_ms| drop(done.send(read(state, now_ms))))));
         wait.await.map_err(|_| ShuttingDown)
     }
 
@@ -350,7 +358,7 @@ impl Task {
                     self.event(ServiceEvent::WatchClosed { node });
                 }
             }
-            DriverCall::Read(read) => read(&self.state),
+            DriverCall::Read(read) => read(&self.state, self.service.cluster_time(platform::wall_ms())),
             DriverCall::Proposed { proposal, result } => self.event(match result {
                 Some((index, response)) => ServiceEvent::Applied { proposal, index, response },
                 None => ServiceEvent::ProposalFailed { proposal },

@@ -155,8 +155,14 @@ impl Metad {
         nbd_addresses: NbdAddresses,
     ) -> axum::Router {
         let (driver, members, backups) = (driver.clone(), members.clone(), backups.clone());
-        let cluster =
-            ClusterRpc { driver, leadership: members.leadership.clone(), members, backups, nbd_addresses };
+        let cluster = ClusterRpc {
+            backup_changes: Arc::default(),
+            driver,
+            leadership: members.leadership.clone(),
+            members,
+            backups,
+            nbd_addresses,
+        };
         let cluster = ClusterServiceServer::new(cluster)
             .max_decoding_message_size(api::MESSAGE_MAX)
             .max_encoding_message_size(api::MESSAGE_MAX);

@@ -24,6 +24,9 @@ pub struct JsonOptions {
     /// The value of the field in a request that omits it.
     #[prost(string, tag = "7")]
     pub default: ::prost::alloc::string::String,
+    /// The string contains JSON, which appears in its place. The empty string appears as null.
+    #[prost(bool, tag = "8")]
+    pub embedded: bool,
 }
 impl ::prost::Name for JsonOptions {
     const NAME: &'static str = "JsonOptions";
@@ -224,6 +227,1435 @@ impl ::prost::Name for RecordAuditRequest {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.RecordAuditRequest".into()
+    }
+}
+/// A record.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Record {
+    /// Its key: at most 512 bytes of printable ASCII.
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    /// Its value: at most 256 KiB.
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
+    /// The revision at which it was last written. It is never 0.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+}
+impl ::prost::Name for Record {
+    const NAME: &'static str = "Record";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Record".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Record".into()
+    }
+}
+/// Request of the `ListRecords` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListRecordsRequest {
+    /// The records whose key starts with this prefix are returned.
+    #[prost(string, tag = "1")]
+    pub prefix: ::prost::alloc::string::String,
+    /// If set, the call waits until the `revision` of its response would differ from this one, for up to three seconds.
+    /// If it still does not, the response has no records.
+    #[prost(uint64, optional, tag = "2")]
+    pub changed_since: ::core::option::Option<u64>,
+}
+impl ::prost::Name for ListRecordsRequest {
+    const NAME: &'static str = "ListRecordsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListRecordsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListRecordsRequest".into()
+    }
+}
+/// Response of the `ListRecords` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Records {
+    /// The records, by key.
+    #[prost(message, repeated, tag = "1")]
+    pub records: ::prost::alloc::vec::Vec<Record>,
+    /// A number that changes whenever a record with this prefix is written or deleted.
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+    /// The cluster's clock, in Unix milliseconds. It is the leader's, unless that differs from those of the nodes.
+    #[prost(uint64, tag = "3")]
+    pub wall_ms: u64,
+}
+impl ::prost::Name for Records {
+    const NAME: &'static str = "Records";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Records".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Records".into()
+    }
+}
+/// Request of the `CommitRecords` call. All of it takes effect, or nothing.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CommitRecordsRequest {
+    /// The version that each of these records must have, or 0 if it must not exist. Otherwise the call fails with E2810.
+    #[prost(map = "string, uint64", tag = "1")]
+    pub expected: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
+    /// The records to write.
+    #[prost(map = "string, string", tag = "2")]
+    pub put: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The keys of the records to delete.
+    #[prost(string, repeated, tag = "3")]
+    pub delete: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The holds to place, replace or release.
+    #[prost(message, repeated, tag = "4")]
+    pub holds: ::prost::alloc::vec::Vec<HoldChange>,
+    /// If not empty, this text is added to the event log. Only a commit with an event enters the audit log, unless it
+    /// comes from a user or a token.
+    #[prost(string, tag = "5")]
+    pub event: ::prost::alloc::string::String,
+    /// The kind of that event, such as `BackupFailed`.
+    #[prost(string, tag = "6")]
+    pub event_kind: ::prost::alloc::string::String,
+    /// Whether that event is a warning.
+    #[prost(bool, tag = "7")]
+    pub event_is_warning: bool,
+    /// Request id.
+    #[prost(bytes = "vec", tag = "8")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for CommitRecordsRequest {
+    const NAME: &'static str = "CommitRecordsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CommitRecordsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CommitRecordsRequest".into()
+    }
+}
+/// Response of the `CommitRecords` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordsCommitted {
+    /// The version of the records that were written.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+}
+impl ::prost::Name for RecordsCommitted {
+    const NAME: &'static str = "RecordsCommitted";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RecordsCommitted".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RecordsCommitted".into()
+    }
+}
+/// A change of a volume's hold.
+///
+/// A hold reserves a volume whose contents are absent or belong to a daemon, such as a standby. The volume can then be
+/// opened only as `NAME:TICKET`, with the ticket in hexadecimal. It cannot be renamed or published, its current contents
+/// cannot be cloned, and a snapshot of it must have the label `blockd.held`. The hold also lasts through the trash.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HoldChange {
+    /// The volume's id. A new hold is refused while the volume is attached or published.
+    #[prost(uint64, tag = "1")]
+    pub volume: u64,
+    /// Completes the sentence "Volume NAME is ...", and says what to do about it. If empty, the hold is released.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    /// The secret with which the holder opens the volume. Replacing or releasing it disconnects the previous holder.
+    #[prost(uint64, tag = "3")]
+    pub ticket: u64,
+    /// One word for listings, such as `standby`, `cold` or `restoring`.
+    #[prost(string, tag = "4")]
+    pub kind: ::prost::alloc::string::String,
+}
+impl ::prost::Name for HoldChange {
+    const NAME: &'static str = "HoldChange";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.HoldChange".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.HoldChange".into()
+    }
+}
+/// A volume's hold, without its ticket.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Hold {
+    /// See `HoldChange`.
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// See `HoldChange`.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+}
+impl ::prost::Name for Hold {
+    const NAME: &'static str = "Hold";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Hold".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Hold".into()
+    }
+}
+/// When guests have used a volume. Attaches under a hold, and reads of snapshots, do not count.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeUse {
+    /// When the volume was created, in Unix milliseconds.
+    #[prost(uint64, tag = "1")]
+    pub created_ms: u64,
+    /// When a guest last attached or detached, in Unix milliseconds. 0 if none has since feature level 2.
+    #[prost(uint64, tag = "2")]
+    pub last_used_ms: u64,
+    /// When guests attached, in Unix milliseconds: the latest 32 times, oldest first. Attaches less than a minute after
+    /// the previous one are left out.
+    #[prost(uint64, repeated, tag = "3")]
+    pub attaches_ms: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for VolumeUse {
+    const NAME: &'static str = "VolumeUse";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeUse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeUse".into()
+    }
+}
+/// The settings of the nodes' read caches.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CacheSettings {
+    /// The limit on the memory of each node's cache, in bytes. 0 turns it off.
+    #[prost(uint64, tag = "1")]
+    pub max_bytes: u64,
+    /// The limit on its number of entries.
+    #[prost(uint64, tag = "2")]
+    pub max_entries: u64,
+    /// The limit on the age of an entry, in milliseconds.
+    #[prost(uint64, tag = "3")]
+    pub ttl_ms: u64,
+    /// Whether entries are compressed with LZ4.
+    #[prost(bool, tag = "4")]
+    pub compress: bool,
+    /// How many bytes are fetched ahead of a sequential reader.
+    #[prost(uint64, tag = "5")]
+    pub read_ahead_bytes: u64,
+    /// A node empties its cache when this number changes.
+    #[prost(uint64, tag = "6")]
+    pub generation: u64,
+    /// The Redis servers through which the nodes share entries, as `host:port`.
+    #[prost(string, repeated, tag = "7")]
+    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The password for those servers. Empty if they need none.
+    #[prost(string, tag = "8")]
+    pub redis_password: ::prost::alloc::string::String,
+    /// The key with which entries in Redis are named, encrypted and authenticated. It has 32 bytes if there are servers.
+    #[prost(bytes = "vec", tag = "9")]
+    pub redis_key: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for CacheSettings {
+    const NAME: &'static str = "CacheSettings";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CacheSettings".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CacheSettings".into()
+    }
+}
+/// The state of a read cache. The counters start with the process.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CacheStats {
+    /// The memory in use, in bytes.
+    #[prost(uint64, tag = "1")]
+    pub bytes: u64,
+    /// Number of entries.
+    #[prost(uint64, tag = "2")]
+    pub entries: u64,
+    /// The bytes that were served from memory, or by a fetch that was already in progress.
+    #[prost(uint64, tag = "3")]
+    pub hit_bytes: u64,
+    /// The bytes that were fetched from their origin, including those that were read ahead.
+    #[prost(uint64, tag = "4")]
+    pub fetched_bytes: u64,
+    /// The bytes that Redis has supplied.
+    #[prost(uint64, tag = "5")]
+    pub redis_hit_bytes: u64,
+    /// Number of requests to Redis that failed, or whose response was not authentic.
+    #[prost(uint64, tag = "6")]
+    pub redis_errors: u64,
+    /// Number of entries that were dropped because of a limit.
+    #[prost(uint64, tag = "7")]
+    pub evictions: u64,
+}
+impl ::prost::Name for CacheStats {
+    const NAME: &'static str = "CacheStats";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CacheStats".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CacheStats".into()
+    }
+}
+/// Request of the `SubmitWork` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SubmitWorkRequest {
+    /// See `CommitRecordsRequest`.
+    #[prost(map = "string, uint64", tag = "1")]
+    pub expected: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
+    /// The records to write.
+    #[prost(map = "string, string", tag = "2")]
+    pub put: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The work, in the stored form of `backup::Work`.
+    #[prost(string, tag = "3")]
+    pub work: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SubmitWorkRequest {
+    const NAME: &'static str = "SubmitWorkRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SubmitWorkRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SubmitWorkRequest".into()
+    }
+}
+/// The request of a call that lists all objects of one kind.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListRequest {}
+impl ::prost::Name for ListRequest {
+    const NAME: &'static str = "ListRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListRequest".into()
+    }
+}
+/// The request of a call that lists one entry per volume and repository.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListByVolumeRequest {
+    /// Return only the entries of this volume.
+    #[prost(string, optional, tag = "1")]
+    pub volume: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ListByVolumeRequest {
+    const NAME: &'static str = "ListByVolumeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListByVolumeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListByVolumeRequest".into()
+    }
+}
+/// A list of backup repositories.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Repositories {
+    /// The repositories, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub repositories: ::prost::alloc::vec::Vec<Repository>,
+}
+impl ::prost::Name for Repositories {
+    const NAME: &'static str = "Repositories";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Repositories".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Repositories".into()
+    }
+}
+/// A backup repository, without its key and its credentials.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Repository {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// `s3://BUCKET/PREFIX` or a directory.
+    #[prost(string, tag = "2")]
+    pub url: ::prost::alloc::string::String,
+    /// When the cluster's metadata was last backed up, if ever.
+    #[prost(uint64, tag = "3")]
+    pub metadata_ms: u64,
+    /// Why the latest backup of the metadata failed, if it did.
+    #[prost(string, optional, tag = "4")]
+    pub metadata_failure: ::core::option::Option<::prost::alloc::string::String>,
+    /// When it was last pruned, if ever.
+    #[prost(uint64, tag = "5")]
+    pub pruned_ms: u64,
+    /// When it was last verified, if ever.
+    #[prost(uint64, tag = "6")]
+    pub verified_ms: u64,
+    /// The ids of up to 200 backups that are known to be damaged.
+    #[prost(string, repeated, tag = "7")]
+    pub damaged: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The URL of the S3 server, unless it is Amazon's.
+    #[prost(string, optional, tag = "8")]
+    pub s3_endpoint: ::core::option::Option<::prost::alloc::string::String>,
+    /// The S3 region.
+    #[prost(string, optional, tag = "9")]
+    pub s3_region: ::core::option::Option<::prost::alloc::string::String>,
+    /// The default limit on the bytes per second of each job.
+    #[prost(uint64, optional, tag = "10")]
+    pub bwlimit: ::core::option::Option<u64>,
+    /// Whether a backup daemon has opened it.
+    #[prost(bool, tag = "11")]
+    pub connected: bool,
+    /// The number of volumes that have backups in it.
+    #[prost(uint64, tag = "12")]
+    pub volumes: u64,
+    /// The number of its backups.
+    #[prost(uint64, tag = "13")]
+    pub backups: u64,
+}
+impl ::prost::Name for Repository {
+    const NAME: &'static str = "Repository";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Repository".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Repository".into()
+    }
+}
+/// One backup of a volume.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeBackup {
+    /// Its id.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// The name of the cluster that made it.
+    #[prost(string, tag = "2")]
+    pub cluster: ::prost::alloc::string::String,
+    /// The policy that made it, if any.
+    #[prost(string, tag = "3")]
+    pub policy: ::prost::alloc::string::String,
+    /// When its snapshot was taken.
+    #[prost(uint64, tag = "4")]
+    pub taken_ms: u64,
+    /// The size of the volume in bytes.
+    #[prost(uint64, tag = "5")]
+    pub size: u64,
+    /// The bytes that were read from the volume.
+    #[prost(uint64, tag = "6")]
+    pub read_bytes: u64,
+    /// The bytes that were added to the repository.
+    #[prost(uint64, tag = "7")]
+    pub uploaded_bytes: u64,
+    /// Whether the volume was encrypted. The backup always is.
+    #[prost(bool, tag = "8")]
+    pub encrypted: bool,
+    /// Whether a verification or a drill has found it damaged.
+    #[prost(bool, tag = "9")]
+    pub damaged: bool,
+    /// The name that the volume had.
+    #[prost(string, tag = "10")]
+    pub volume: ::prost::alloc::string::String,
+    /// The name of the snapshot that was backed up.
+    #[prost(string, tag = "11")]
+    pub snapshot: ::prost::alloc::string::String,
+    /// Whether a standby, a cold volume or a restore needs it, so that it cannot be deleted.
+    #[prost(bool, tag = "12")]
+    pub pinned: bool,
+}
+impl ::prost::Name for VolumeBackup {
+    const NAME: &'static str = "VolumeBackup";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeBackup".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeBackup".into()
+    }
+}
+/// The volumes that this cluster backs up.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LatestBackups {
+    /// The entries, by repository and volume.
+    #[prost(message, repeated, tag = "1")]
+    pub volumes: ::prost::alloc::vec::Vec<LatestBackup>,
+}
+impl ::prost::Name for LatestBackups {
+    const NAME: &'static str = "LatestBackups";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LatestBackups".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LatestBackups".into()
+    }
+}
+/// The state of the backups of one volume to one repository.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LatestBackup {
+    /// Name of the repository.
+    #[prost(string, tag = "1")]
+    pub repository: ::prost::alloc::string::String,
+    /// Name of the volume.
+    #[prost(string, tag = "2")]
+    pub volume: ::prost::alloc::string::String,
+    /// The newest backup that this cluster has made.
+    #[prost(message, optional, tag = "3")]
+    pub backup: ::core::option::Option<VolumeBackup>,
+    /// How long it took, in milliseconds.
+    #[prost(uint64, optional, tag = "4")]
+    pub duration_ms: ::core::option::Option<u64>,
+    /// Why the latest backup failed, if it did.
+    #[prost(string, optional, tag = "5")]
+    pub failure: ::core::option::Option<::prost::alloc::string::String>,
+    /// When the next backup was due, if it is overdue.
+    #[prost(uint64, optional, tag = "6")]
+    pub overdue_since_ms: ::core::option::Option<u64>,
+}
+impl ::prost::Name for LatestBackup {
+    const NAME: &'static str = "LatestBackup";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LatestBackup".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LatestBackup".into()
+    }
+}
+/// A list of backup policies.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupPolicies {
+    /// The policies, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub policies: ::prost::alloc::vec::Vec<BackupPolicy>,
+}
+impl ::prost::Name for BackupPolicies {
+    const NAME: &'static str = "BackupPolicies";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupPolicies".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupPolicies".into()
+    }
+}
+/// A list of restore drills.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Drills {
+    /// The drills, by repository and volume.
+    #[prost(message, repeated, tag = "1")]
+    pub drills: ::prost::alloc::vec::Vec<Drill>,
+}
+impl ::prost::Name for Drills {
+    const NAME: &'static str = "Drills";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Drills".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Drills".into()
+    }
+}
+/// The latest restore drill of a volume's backups.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Drill {
+    /// Name of the repository.
+    #[prost(string, tag = "1")]
+    pub repository: ::prost::alloc::string::String,
+    /// Name of the volume.
+    #[prost(string, tag = "2")]
+    pub volume: ::prost::alloc::string::String,
+    /// The id of the backup that was restored.
+    #[prost(string, tag = "3")]
+    pub backup: ::prost::alloc::string::String,
+    /// The hook that checked the restored volume.
+    #[prost(string, optional, tag = "4")]
+    pub command: ::core::option::Option<::prost::alloc::string::String>,
+    /// When the drill ended.
+    #[prost(uint64, tag = "5")]
+    pub finished_ms: u64,
+    /// How long the restore took, in milliseconds. 0 if the drill failed.
+    #[prost(uint64, tag = "6")]
+    pub restore_ms: u64,
+    /// The bytes that were restored.
+    #[prost(uint64, tag = "7")]
+    pub bytes: u64,
+    /// Why the drill failed. Unset if it passed.
+    #[prost(string, optional, tag = "8")]
+    pub failure: ::core::option::Option<::prost::alloc::string::String>,
+    /// When a drill last passed, if ever.
+    #[prost(uint64, tag = "9")]
+    pub passed_ms: u64,
+    /// When the next drill was due, if it is overdue.
+    #[prost(uint64, optional, tag = "10")]
+    pub overdue_since_ms: ::core::option::Option<u64>,
+}
+impl ::prost::Name for Drill {
+    const NAME: &'static str = "Drill";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Drill".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Drill".into()
+    }
+}
+/// A list of standbys.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Standbys {
+    /// The standbys, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub standbys: ::prost::alloc::vec::Vec<Standby>,
+    /// How the standbys of each repository are kept current.
+    #[prost(message, repeated, tag = "2")]
+    pub sources: ::prost::alloc::vec::Vec<StandbySource>,
+}
+impl ::prost::Name for Standbys {
+    const NAME: &'static str = "Standbys";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Standbys".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Standbys".into()
+    }
+}
+/// A volume that follows the backups of another cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Standby {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// The repository with those backups.
+    #[prost(string, tag = "2")]
+    pub repository: ::prost::alloc::string::String,
+    /// Its state.
+    #[prost(enumeration = "StandbyState", tag = "3")]
+    pub state: i32,
+    /// The age of its data in milliseconds. Before the first update, the time since it was added.
+    #[prost(uint64, tag = "4")]
+    pub lag_ms: u64,
+    /// The lag above which the cluster warns.
+    #[prost(uint64, tag = "5")]
+    pub max_lag_ms: u64,
+    /// The id of the backup that it holds.
+    #[prost(string, optional, tag = "6")]
+    pub backup: ::core::option::Option<::prost::alloc::string::String>,
+    /// The name of the cluster that made that backup.
+    #[prost(string, optional, tag = "7")]
+    pub cluster: ::core::option::Option<::prost::alloc::string::String>,
+    /// Why the latest update failed, if it did.
+    #[prost(string, optional, tag = "8")]
+    pub failure: ::core::option::Option<::prost::alloc::string::String>,
+    /// When the other cluster took the snapshot of that backup.
+    #[prost(uint64, optional, tag = "9")]
+    pub taken_ms: ::core::option::Option<u64>,
+    /// When the standby had that backup completely.
+    #[prost(uint64, optional, tag = "10")]
+    pub synced_ms: ::core::option::Option<u64>,
+}
+impl ::prost::Name for Standby {
+    const NAME: &'static str = "Standby";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Standby".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Standby".into()
+    }
+}
+/// The rules that select which snapshots of a policy are retained.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Retention {
+    /// Number of most recent snapshots to retain.
+    #[prost(uint32, tag = "1")]
+    pub last: u32,
+    /// Number of hours for which one snapshot each is retained.
+    #[prost(uint32, tag = "2")]
+    pub hourly: u32,
+    /// Number of days for which one snapshot each is retained.
+    #[prost(uint32, tag = "3")]
+    pub daily: u32,
+    /// Number of weeks for which one snapshot each is retained.
+    #[prost(uint32, tag = "4")]
+    pub weekly: u32,
+    /// Number of months for which one snapshot each is retained.
+    #[prost(uint32, tag = "5")]
+    pub monthly: u32,
+    /// Number of years for which one snapshot each is retained.
+    #[prost(uint32, tag = "6")]
+    pub yearly: u32,
+}
+impl ::prost::Name for Retention {
+    const NAME: &'static str = "Retention";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Retention".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Retention".into()
+    }
+}
+/// The request of a call that needs only the name of its object.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NameRequest {
+    /// The name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for NameRequest {
+    const NAME: &'static str = "NameRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.NameRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.NameRequest".into()
+    }
+}
+/// The request of a call without arguments.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ActionRequest {
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "1")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for ActionRequest {
+    const NAME: &'static str = "ActionRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ActionRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ActionRequest".into()
+    }
+}
+/// The response to a change of backups, standbys, tiers or the read cache.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Accepted {
+    /// A sentence that reports the change. It is empty if the jobs report everything.
+    #[prost(string, tag = "1")]
+    pub message: ::prost::alloc::string::String,
+    /// The jobs that were started. `WatchJob` follows one.
+    #[prost(uint64, repeated, packed = "false", tag = "2")]
+    pub jobs: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for Accepted {
+    const NAME: &'static str = "Accepted";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Accepted".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Accepted".into()
+    }
+}
+/// Everything that is needed to open a repository.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RepositoryAccess {
+    /// `s3://BUCKET/PREFIX`, or the absolute path of a directory that all nodes mount.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    /// The key or passphrase that encrypts the repository. Keep a copy outside the cluster.
+    #[prost(string, tag = "2")]
+    pub key: ::prost::alloc::string::String,
+    /// The URL of the S3 server, unless it is Amazon's.
+    #[prost(string, optional, tag = "3")]
+    pub s3_endpoint: ::core::option::Option<::prost::alloc::string::String>,
+    /// The S3 region.
+    #[prost(string, optional, tag = "4")]
+    pub s3_region: ::core::option::Option<::prost::alloc::string::String>,
+    /// The certificate of the S3 server's authority in PEM encoding, unless the hosts trust it.
+    #[prost(string, optional, tag = "5")]
+    pub ca_pem: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether the S3 server may be reached without TLS.
+    #[prost(bool, tag = "6")]
+    pub allow_http: bool,
+    /// The access key for S3.
+    #[prost(message, optional, tag = "7")]
+    pub credentials: ::core::option::Option<S3Credentials>,
+}
+impl ::prost::Name for RepositoryAccess {
+    const NAME: &'static str = "RepositoryAccess";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RepositoryAccess".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RepositoryAccess".into()
+    }
+}
+/// An access key for S3.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct S3Credentials {
+    /// Its id.
+    #[prost(string, tag = "1")]
+    pub access_key_id: ::prost::alloc::string::String,
+    /// Its secret.
+    #[prost(string, tag = "2")]
+    pub secret_access_key: ::prost::alloc::string::String,
+}
+impl ::prost::Name for S3Credentials {
+    const NAME: &'static str = "S3Credentials";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.S3Credentials".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.S3Credentials".into()
+    }
+}
+/// Request of the `ShowRepositoryAccess` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShowRepositoryAccessRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ShowRepositoryAccessRequest {
+    const NAME: &'static str = "ShowRepositoryAccessRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShowRepositoryAccessRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShowRepositoryAccessRequest".into()
+    }
+}
+/// Request of the `AddRepository` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddRepositoryRequest {
+    /// The name by which this cluster refers to the repository.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// How to open it.
+    #[prost(message, optional, tag = "2")]
+    pub access: ::core::option::Option<RepositoryAccess>,
+    /// Whether to create the repository. Otherwise it must exist.
+    #[prost(bool, tag = "3")]
+    pub create: bool,
+    /// The default limit on the bytes per second of each job.
+    #[prost(uint64, optional, tag = "4")]
+    pub bwlimit: ::core::option::Option<u64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "5")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for AddRepositoryRequest {
+    const NAME: &'static str = "AddRepositoryRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AddRepositoryRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AddRepositoryRequest".into()
+    }
+}
+/// Request of the `SetRepository` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetRepositoryRequest {
+    /// Name of the repository.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The new access key.
+    #[prost(message, optional, tag = "2")]
+    pub credentials: ::core::option::Option<S3Credentials>,
+    /// The new limit on the bytes per second of each job, or 0 for none.
+    #[prost(uint64, optional, tag = "3")]
+    pub bwlimit: ::core::option::Option<u64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetRepositoryRequest {
+    const NAME: &'static str = "SetRepositoryRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetRepositoryRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetRepositoryRequest".into()
+    }
+}
+/// Request of the `ListBackups` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListBackupsRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// The id of a backup, the name of a volume, or `VOLUME@SNAPSHOT`. The default is all backups.
+    #[prost(string, optional, tag = "2")]
+    pub name: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ListBackupsRequest {
+    const NAME: &'static str = "ListBackupsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListBackupsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListBackupsRequest".into()
+    }
+}
+/// Backups in one repository, as of the last time that a backup daemon listed them.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Backups {
+    /// Name of the repository.
+    #[prost(string, tag = "1")]
+    pub repository: ::prost::alloc::string::String,
+    /// The newest 400 backups of each volume, by volume and oldest first.
+    #[prost(message, repeated, tag = "2")]
+    pub backups: ::prost::alloc::vec::Vec<VolumeBackup>,
+    /// The number of older ones, which only `blockctl backup list --url` shows.
+    #[prost(uint64, tag = "3")]
+    pub omitted: u64,
+    /// The ids of the backups that are too damaged to tell their volume.
+    #[prost(string, repeated, tag = "4")]
+    pub unreadable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for Backups {
+    const NAME: &'static str = "Backups";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Backups".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Backups".into()
+    }
+}
+/// A list of backup daemons.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupDaemons {
+    /// The daemons, by node.
+    #[prost(message, repeated, tag = "1")]
+    pub daemons: ::prost::alloc::vec::Vec<BackupDaemon>,
+}
+impl ::prost::Name for BackupDaemons {
+    const NAME: &'static str = "BackupDaemons";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupDaemons".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupDaemons".into()
+    }
+}
+/// The backup daemon of one node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupDaemon {
+    /// Name of the node.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// The Unix socket on which it serves backups over NBD.
+    #[prost(string, tag = "2")]
+    pub socket: ::prost::alloc::string::String,
+    /// The state of its cache, once it has used that.
+    #[prost(message, optional, tag = "3")]
+    pub cache: ::core::option::Option<CacheStats>,
+}
+impl ::prost::Name for BackupDaemon {
+    const NAME: &'static str = "BackupDaemon";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupDaemon".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupDaemon".into()
+    }
+}
+/// Request of the `StartBackup` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StartBackupRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// The volumes, or existing snapshots as `VOLUME@SNAPSHOT`.
+    #[prost(string, repeated, tag = "2")]
+    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the volumes are snapshotted at the same instant, by one job.
+    #[prost(bool, tag = "3")]
+    pub group: bool,
+    /// Whether to read all data, and not only the changes.
+    #[prost(bool, tag = "4")]
+    pub full: bool,
+    /// Whether to back up the cluster's metadata too. Only for administrators of the cluster.
+    #[prost(bool, tag = "5")]
+    pub metadata: bool,
+    /// Whether to continue the backups that another cluster has made under the same names. That cluster can then add no
+    /// more. Only for administrators of the cluster.
+    #[prost(bool, tag = "6")]
+    pub take_over: bool,
+    /// The limit on the bytes per second, or 0 for none. The default is that of the repository.
+    #[prost(uint64, optional, tag = "7")]
+    pub bwlimit: ::core::option::Option<u64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "8")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for StartBackupRequest {
+    const NAME: &'static str = "StartBackupRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StartBackupRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StartBackupRequest".into()
+    }
+}
+/// Request of the `StartRestore` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StartRestoreRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// The id of a backup, the name of a volume for its newest backup, or `VOLUME@SNAPSHOT`.
+    #[prost(string, tag = "2")]
+    pub backup: ::prost::alloc::string::String,
+    /// The name of the new volume.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// Its size in bytes. The default is that of the backup.
+    #[prost(uint64, optional, tag = "4")]
+    pub size: ::core::option::Option<u64>,
+    /// Properties that replace those in the backup. Only for administrators of the cluster.
+    #[prost(btree_map = "string, string", tag = "5")]
+    pub properties: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The limit on the bytes per second, or 0 for none. The default is that of the repository.
+    #[prost(uint64, optional, tag = "6")]
+    pub bwlimit: ::core::option::Option<u64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "7")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for StartRestoreRequest {
+    const NAME: &'static str = "StartRestoreRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StartRestoreRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StartRestoreRequest".into()
+    }
+}
+/// Request of the `StartDrill` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StartDrillRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// The id of a backup, the name of a volume for its newest backup, or `VOLUME@SNAPSHOT`.
+    #[prost(string, tag = "2")]
+    pub backup: ::prost::alloc::string::String,
+    /// The name of a hook that checks the restored volume.
+    #[prost(string, optional, tag = "3")]
+    pub command: ::core::option::Option<::prost::alloc::string::String>,
+    /// How long the hook may run. The default is an hour.
+    #[prost(uint64, optional, tag = "4")]
+    pub timeout_ms: ::core::option::Option<u64>,
+    /// The limit on the bytes per second, or 0 for none. The default is that of the repository.
+    #[prost(uint64, optional, tag = "5")]
+    pub bwlimit: ::core::option::Option<u64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "6")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for StartDrillRequest {
+    const NAME: &'static str = "StartDrillRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StartDrillRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StartDrillRequest".into()
+    }
+}
+/// Request of the `VerifyBackups` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VerifyBackupsRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// The id of a backup, or the name of a volume for all its backups. The default is all backups.
+    #[prost(string, optional, tag = "2")]
+    pub backup: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether to check only that the data exists, without reading it.
+    #[prost(bool, tag = "3")]
+    pub quick: bool,
+    /// The limit on the bytes per second, or 0 for none. The default is that of the repository.
+    #[prost(uint64, optional, tag = "4")]
+    pub bwlimit: ::core::option::Option<u64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "5")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for VerifyBackupsRequest {
+    const NAME: &'static str = "VerifyBackupsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VerifyBackupsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VerifyBackupsRequest".into()
+    }
+}
+/// Request of the `PruneBackups` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PruneBackupsRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// The volume whose backups are deleted unless `keep` retains them.
+    #[prost(string, optional, tag = "2")]
+    pub volume: ::core::option::Option<::prost::alloc::string::String>,
+    /// The backups of that volume to retain.
+    #[prost(message, optional, tag = "3")]
+    pub keep: ::core::option::Option<Retention>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for PruneBackupsRequest {
+    const NAME: &'static str = "PruneBackupsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PruneBackupsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PruneBackupsRequest".into()
+    }
+}
+/// Request of the `DeleteBackups` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteBackupsRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// The ids of the backups.
+    #[prost(string, repeated, tag = "2")]
+    pub backups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for DeleteBackupsRequest {
+    const NAME: &'static str = "DeleteBackupsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DeleteBackupsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DeleteBackupsRequest".into()
+    }
+}
+/// The settings of a backup policy.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupPolicySpec {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "2")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// A volume's name must match one of these patterns, unless there are none.
+    #[prost(string, repeated, tag = "3")]
+    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The conditions on the labels of its volumes. A policy needs patterns or a selector.
+    #[prost(string, optional, tag = "4")]
+    pub selector: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether its volumes are snapshotted at the same instant.
+    #[prost(bool, tag = "5")]
+    pub group: bool,
+    /// When it runs, in the syntax of a snapshot policy.
+    #[prost(string, tag = "6")]
+    pub schedule: ::prost::alloc::string::String,
+    /// Which backups of each volume it retains. Without any rule, it retains all.
+    #[prost(message, optional, tag = "7")]
+    pub keep: ::core::option::Option<Retention>,
+    /// How many of its snapshots of each volume stay in the cluster. One always does.
+    #[prost(uint32, tag = "8")]
+    pub keep_local: u32,
+    /// The name of the hook that runs before the snapshot.
+    #[prost(string, optional, tag = "9")]
+    pub freeze: ::core::option::Option<::prost::alloc::string::String>,
+    /// The name of the hook that runs after the snapshot.
+    #[prost(string, optional, tag = "10")]
+    pub thaw: ::core::option::Option<::prost::alloc::string::String>,
+    /// How long each of these hooks may run. The default is a minute.
+    #[prost(uint64, optional, tag = "11")]
+    pub hook_timeout_ms: ::core::option::Option<u64>,
+    /// When the newest backup of each volume is tested.
+    #[prost(string, optional, tag = "12")]
+    pub drill_schedule: ::core::option::Option<::prost::alloc::string::String>,
+    /// The name of the hook that checks the restored volume in a drill.
+    #[prost(string, optional, tag = "13")]
+    pub drill_command: ::core::option::Option<::prost::alloc::string::String>,
+    /// How long that hook may run. The default is an hour.
+    #[prost(uint64, optional, tag = "14")]
+    pub drill_timeout_ms: ::core::option::Option<u64>,
+    /// The limit on the bytes per second, or 0 for none. The default is that of the repository.
+    #[prost(uint64, optional, tag = "15")]
+    pub bwlimit: ::core::option::Option<u64>,
+}
+impl ::prost::Name for BackupPolicySpec {
+    const NAME: &'static str = "BackupPolicySpec";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupPolicySpec".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupPolicySpec".into()
+    }
+}
+/// A policy that backs up volumes on a schedule.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupPolicy {
+    /// Its settings.
+    #[prost(message, optional, tag = "1")]
+    pub spec: ::core::option::Option<BackupPolicySpec>,
+    /// The volumes that it selects now.
+    #[prost(message, repeated, tag = "2")]
+    pub selected: ::prost::alloc::vec::Vec<SelectedVolume>,
+    /// When it last ran, if ever.
+    #[prost(uint64, tag = "3")]
+    pub last_run_ms: u64,
+    /// When it runs next.
+    #[prost(uint64, optional, tag = "4")]
+    pub next_run_ms: ::core::option::Option<u64>,
+    /// Whether any of its backups is overdue.
+    #[prost(bool, tag = "5")]
+    pub overdue: bool,
+    /// Whether any of its drills is overdue.
+    #[prost(bool, tag = "6")]
+    pub drill_overdue: bool,
+}
+impl ::prost::Name for BackupPolicy {
+    const NAME: &'static str = "BackupPolicy";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupPolicy".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupPolicy".into()
+    }
+}
+/// A volume of a backup policy, with its results in the policy's repository.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SelectedVolume {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// Its newest backup.
+    #[prost(message, optional, tag = "2")]
+    pub backup: ::core::option::Option<VolumeBackup>,
+    /// Why its latest backup failed, if it did.
+    #[prost(string, optional, tag = "3")]
+    pub failure: ::core::option::Option<::prost::alloc::string::String>,
+    /// Its latest drill.
+    #[prost(message, optional, tag = "4")]
+    pub drill: ::core::option::Option<Drill>,
+}
+impl ::prost::Name for SelectedVolume {
+    const NAME: &'static str = "SelectedVolume";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SelectedVolume".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SelectedVolume".into()
+    }
+}
+/// Request of the `SetBackupPolicy` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetBackupPolicyRequest {
+    /// The settings.
+    #[prost(message, optional, tag = "1")]
+    pub spec: ::core::option::Option<BackupPolicySpec>,
+    /// Whether a policy with this name may exist. The new retention then applies to its backups.
+    #[prost(bool, tag = "2")]
+    pub replace: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetBackupPolicyRequest {
+    const NAME: &'static str = "SetBackupPolicyRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetBackupPolicyRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetBackupPolicyRequest".into()
+    }
+}
+/// How the standbys of one repository are kept current.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StandbySource {
+    /// Name of the repository.
+    #[prost(string, tag = "1")]
+    pub repository: ::prost::alloc::string::String,
+    /// A new volume in the repository gets a standby if its name matches one of these.
+    #[prost(string, repeated, tag = "2")]
+    pub patterns: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The volumes that get none, because their standby was removed or promoted.
+    #[prost(string, repeated, tag = "3")]
+    pub excluded: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// How often the repository is checked for new backups.
+    #[prost(uint64, tag = "4")]
+    pub interval_ms: u64,
+}
+impl ::prost::Name for StandbySource {
+    const NAME: &'static str = "StandbySource";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StandbySource".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StandbySource".into()
+    }
+}
+/// Request of the `AddStandbys` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddStandbysRequest {
+    /// Name of the repository. The default is the only one.
+    #[prost(string, optional, tag = "1")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// Names of volumes, or patterns with `*` and `?`.
+    #[prost(string, repeated, tag = "2")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The volumes of this cluster that may become standbys. Their contents are kept in a snapshot and then replaced.
+    /// The call is refused if it selects any other existing volume.
+    #[prost(string, repeated, tag = "3")]
+    pub replace: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The lag above which the cluster warns. The default is 45 minutes.
+    #[prost(uint64, optional, tag = "4")]
+    pub max_lag_ms: ::core::option::Option<u64>,
+    /// How often the repository is checked for new backups. The default is a minute.
+    #[prost(uint64, optional, tag = "5")]
+    pub interval_ms: ::core::option::Option<u64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "6")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for AddStandbysRequest {
+    const NAME: &'static str = "AddStandbysRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AddStandbysRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AddStandbysRequest".into()
+    }
+}
+/// Request of the `SyncStandbys` and `RemoveStandbys` calls.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StandbysRequest {
+    /// Names or patterns of standbys. Each must match one, and `*` matches all.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for StandbysRequest {
+    const NAME: &'static str = "StandbysRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StandbysRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StandbysRequest".into()
+    }
+}
+/// Request of the `PromoteStandbys` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PromoteStandbysRequest {
+    /// Names or patterns of standbys. Each must match one, and `*` matches all.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether to do without the repository. The other cluster then remains the owner of the backups.
+    #[prost(bool, tag = "2")]
+    pub offline: bool,
+    /// Whether each gets its newest backup, even if the other members of its group lack theirs.
+    #[prost(bool, tag = "3")]
+    pub latest: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for PromoteStandbysRequest {
+    const NAME: &'static str = "PromoteStandbysRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PromoteStandbysRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PromoteStandbysRequest".into()
+    }
+}
+/// The state of a standby.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum StandbyState {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// Its data is within the allowed lag.
+    Current = 1,
+    /// Its data is older than the allowed lag.
+    Lagging = 2,
+    /// It has not received a backup yet.
+    Waiting = 3,
+    /// A newer backup is being copied into it.
+    Updating = 4,
+    /// Its latest update has failed.
+    Failed = 5,
+    /// It is becoming an ordinary volume.
+    Promoting = 6,
+}
+impl StandbyState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "STANDBY_STATE_UNSPECIFIED",
+            Self::Current => "STANDBY_STATE_CURRENT",
+            Self::Lagging => "STANDBY_STATE_LAGGING",
+            Self::Waiting => "STANDBY_STATE_WAITING",
+            Self::Updating => "STANDBY_STATE_UPDATING",
+            Self::Failed => "STANDBY_STATE_FAILED",
+            Self::Promoting => "STANDBY_STATE_PROMOTING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "STANDBY_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "STANDBY_STATE_CURRENT" => Some(Self::Current),
+            "STANDBY_STATE_LAGGING" => Some(Self::Lagging),
+            "STANDBY_STATE_WAITING" => Some(Self::Waiting),
+            "STANDBY_STATE_UPDATING" => Some(Self::Updating),
+            "STANDBY_STATE_FAILED" => Some(Self::Failed),
+            "STANDBY_STATE_PROMOTING" => Some(Self::Promoting),
+            _ => None,
+        }
     }
 }
 /// The properties and labels that a request gives to a volume.
@@ -488,6 +1920,39 @@ impl WriteMode {
             "WRITE_MODE_REPLACE" => Some(Self::Replace),
             _ => None,
         }
+    }
+}
+/// A structured error, carried in the details of a gRPC status.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ErrorDetail {
+    /// Stable error code, listed in docs/reference/errors.md. The value 1203 is displayed as E1203.
+    #[prost(uint32, tag = "1")]
+    pub code: u32,
+    /// What failed, for example `volume "v1" is attached on n3 (epoch 41)`.
+    #[prost(string, tag = "2")]
+    pub message: ::prost::alloc::string::String,
+    /// Why it failed. May be empty.
+    #[prost(string, tag = "3")]
+    pub cause: ::prost::alloc::string::String,
+    /// What to do next, usually a command. May be empty.
+    #[prost(string, tag = "4")]
+    pub fix: ::prost::alloc::string::String,
+    /// Set if the metad that received the request is not the leader. Holds the leader's `host:port`, or is empty
+    /// if no leader is known.
+    #[prost(string, optional, tag = "5")]
+    pub leader: ::core::option::Option<::prost::alloc::string::String>,
+    /// Exit code that blockctl uses for this error.
+    #[prost(uint32, tag = "6")]
+    pub exit_code: u32,
+}
+impl ::prost::Name for ErrorDetail {
+    const NAME: &'static str = "ErrorDetail";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ErrorDetail".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ErrorDetail".into()
     }
 }
 /// Request of the `ListKeys` call.
@@ -1063,282 +2528,6 @@ impl ::prost::Name for StorageNode {
         "/blockd.v1.StorageNode".into()
     }
 }
-/// A record.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Record {
-    /// Its key: at most 512 bytes of printable ASCII.
-    #[prost(string, tag = "1")]
-    pub key: ::prost::alloc::string::String,
-    /// Its value: at most 256 KiB.
-    #[prost(string, tag = "2")]
-    pub value: ::prost::alloc::string::String,
-    /// The revision at which it was last written. It is never 0.
-    #[prost(uint64, tag = "3")]
-    pub version: u64,
-}
-impl ::prost::Name for Record {
-    const NAME: &'static str = "Record";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Record".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Record".into()
-    }
-}
-/// Request of the `ListRecords` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListRecordsRequest {
-    /// The records whose key starts with this prefix are returned.
-    #[prost(string, tag = "1")]
-    pub prefix: ::prost::alloc::string::String,
-    /// If set, the call waits until the `revision` of its response would differ from this one, for up to three seconds.
-    /// If it still does not, the response has no records.
-    #[prost(uint64, optional, tag = "2")]
-    pub changed_since: ::core::option::Option<u64>,
-}
-impl ::prost::Name for ListRecordsRequest {
-    const NAME: &'static str = "ListRecordsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListRecordsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListRecordsRequest".into()
-    }
-}
-/// Response of the `ListRecords` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Records {
-    /// The records, by key.
-    #[prost(message, repeated, tag = "1")]
-    pub records: ::prost::alloc::vec::Vec<Record>,
-    /// A number that changes whenever a record with this prefix is written or deleted.
-    #[prost(uint64, tag = "2")]
-    pub revision: u64,
-    /// The leader's wall clock, in Unix milliseconds.
-    #[prost(uint64, tag = "3")]
-    pub wall_ms: u64,
-}
-impl ::prost::Name for Records {
-    const NAME: &'static str = "Records";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Records".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Records".into()
-    }
-}
-/// Request of the `CommitRecords` call. All of it takes effect, or nothing.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CommitRecordsRequest {
-    /// The version that each of these records must have, or 0 if it must not exist. Otherwise the call fails with E2810.
-    #[prost(map = "string, uint64", tag = "1")]
-    pub expected: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
-    /// The records to write.
-    #[prost(map = "string, string", tag = "2")]
-    pub put: ::std::collections::HashMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// The keys of the records to delete.
-    #[prost(string, repeated, tag = "3")]
-    pub delete: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The holds to place, replace or release.
-    #[prost(message, repeated, tag = "4")]
-    pub holds: ::prost::alloc::vec::Vec<HoldChange>,
-    /// If not empty, this text is added to the event log. Only a commit with an event enters the audit log, unless it
-    /// comes from a user or a token.
-    #[prost(string, tag = "5")]
-    pub event: ::prost::alloc::string::String,
-    /// The kind of that event, such as `BackupFailed`.
-    #[prost(string, tag = "6")]
-    pub event_kind: ::prost::alloc::string::String,
-    /// Whether that event is a warning.
-    #[prost(bool, tag = "7")]
-    pub event_is_warning: bool,
-    /// Request id.
-    #[prost(bytes = "vec", tag = "8")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for CommitRecordsRequest {
-    const NAME: &'static str = "CommitRecordsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CommitRecordsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CommitRecordsRequest".into()
-    }
-}
-/// Response of the `CommitRecords` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RecordsCommitted {
-    /// The version of the records that were written.
-    #[prost(uint64, tag = "1")]
-    pub version: u64,
-}
-impl ::prost::Name for RecordsCommitted {
-    const NAME: &'static str = "RecordsCommitted";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.RecordsCommitted".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.RecordsCommitted".into()
-    }
-}
-/// A change of a volume's hold.
-///
-/// A hold reserves a volume whose contents are absent or belong to a daemon, such as a standby. The volume can then be
-/// opened only as `NAME:TICKET`, with the ticket in hexadecimal. It cannot be renamed or published, its current contents
-/// cannot be cloned, and a snapshot of it must have the label `blockd.held`. The hold also lasts through the trash.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HoldChange {
-    /// The volume's id. A new hold is refused while the volume is attached or published.
-    #[prost(uint64, tag = "1")]
-    pub volume: u64,
-    /// Completes the sentence "Volume NAME is ...", and says what to do about it. If empty, the hold is released.
-    #[prost(string, tag = "2")]
-    pub reason: ::prost::alloc::string::String,
-    /// The secret with which the holder opens the volume. Replacing or releasing it disconnects the previous holder.
-    #[prost(uint64, tag = "3")]
-    pub ticket: u64,
-    /// One word for listings, such as `standby`, `cold` or `restoring`.
-    #[prost(string, tag = "4")]
-    pub kind: ::prost::alloc::string::String,
-}
-impl ::prost::Name for HoldChange {
-    const NAME: &'static str = "HoldChange";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.HoldChange".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.HoldChange".into()
-    }
-}
-/// A volume's hold, without its ticket.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Hold {
-    /// See `HoldChange`.
-    #[prost(string, tag = "1")]
-    pub kind: ::prost::alloc::string::String,
-    /// See `HoldChange`.
-    #[prost(string, tag = "2")]
-    pub reason: ::prost::alloc::string::String,
-}
-impl ::prost::Name for Hold {
-    const NAME: &'static str = "Hold";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Hold".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Hold".into()
-    }
-}
-/// When guests have used a volume. Attaches under a hold, and reads of snapshots, do not count.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VolumeUse {
-    /// When the volume was created, in Unix milliseconds.
-    #[prost(uint64, tag = "1")]
-    pub created_ms: u64,
-    /// When a guest last attached or detached, in Unix milliseconds. 0 if none has since feature level 2.
-    #[prost(uint64, tag = "2")]
-    pub last_used_ms: u64,
-    /// When guests attached, in Unix milliseconds: the latest 32 times, oldest first. Attaches less than a minute after
-    /// the previous one are left out.
-    #[prost(uint64, repeated, tag = "3")]
-    pub attaches_ms: ::prost::alloc::vec::Vec<u64>,
-}
-impl ::prost::Name for VolumeUse {
-    const NAME: &'static str = "VolumeUse";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VolumeUse".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VolumeUse".into()
-    }
-}
-/// The settings of the nodes' read caches.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CacheSettings {
-    /// The limit on the memory of each node's cache, in bytes. 0 turns it off.
-    #[prost(uint64, tag = "1")]
-    pub max_bytes: u64,
-    /// The limit on its number of entries.
-    #[prost(uint64, tag = "2")]
-    pub max_entries: u64,
-    /// The limit on the age of an entry, in milliseconds.
-    #[prost(uint64, tag = "3")]
-    pub ttl_ms: u64,
-    /// Whether entries are compressed with LZ4.
-    #[prost(bool, tag = "4")]
-    pub compress: bool,
-    /// How many bytes are fetched ahead of a sequential reader.
-    #[prost(uint64, tag = "5")]
-    pub read_ahead_bytes: u64,
-    /// A node empties its cache when this number changes.
-    #[prost(uint64, tag = "6")]
-    pub generation: u64,
-    /// The Redis servers through which the nodes share entries, as `host:port`.
-    #[prost(string, repeated, tag = "7")]
-    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The password for those servers. Empty if they need none.
-    #[prost(string, tag = "8")]
-    pub redis_password: ::prost::alloc::string::String,
-    /// The key with which entries in Redis are named, encrypted and authenticated. It has 32 bytes if there are servers.
-    #[prost(bytes = "vec", tag = "9")]
-    pub redis_key: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for CacheSettings {
-    const NAME: &'static str = "CacheSettings";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CacheSettings".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CacheSettings".into()
-    }
-}
-/// The state of a read cache. The counters start with the process.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CacheStats {
-    /// The memory in use, in bytes.
-    #[prost(uint64, tag = "1")]
-    pub bytes: u64,
-    /// Number of entries.
-    #[prost(uint64, tag = "2")]
-    pub entries: u64,
-    /// The bytes that were served from memory, or by a fetch that was already in progress.
-    #[prost(uint64, tag = "3")]
-    pub hit_bytes: u64,
-    /// The bytes that were fetched from their origin, including those that were read ahead.
-    #[prost(uint64, tag = "4")]
-    pub fetched_bytes: u64,
-    /// The bytes that Redis has supplied.
-    #[prost(uint64, tag = "5")]
-    pub redis_hit_bytes: u64,
-    /// Number of requests to Redis that failed, or whose response was not authentic.
-    #[prost(uint64, tag = "6")]
-    pub redis_errors: u64,
-    /// Number of entries that were dropped because of a limit.
-    #[prost(uint64, tag = "7")]
-    pub evictions: u64,
-}
-impl ::prost::Name for CacheStats {
-    const NAME: &'static str = "CacheStats";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.CacheStats".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.CacheStats".into()
-    }
-}
 /// Totals of one kind of operation over some period.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OperationTotals {
@@ -1896,6 +3085,577 @@ impl ::prost::Name for ApiToken {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.ApiToken".into()
+    }
+}
+/// A list of tiers.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Tiers {
+    /// The tiers that have been set up, from hot to cold.
+    #[prost(message, repeated, tag = "1")]
+    pub tiers: ::prost::alloc::vec::Vec<Tier>,
+}
+impl ::prost::Name for Tiers {
+    const NAME: &'static str = "Tiers";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Tiers".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Tiers".into()
+    }
+}
+/// A tier and its contents.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Tier {
+    /// The tier.
+    #[prost(enumeration = "TierLevel", tag = "1")]
+    pub tier: i32,
+    /// Its pool, or for the cold tier, its repository.
+    #[prost(string, tag = "2")]
+    pub location: ::prost::alloc::string::String,
+    /// Number of its volumes.
+    #[prost(uint64, tag = "3")]
+    pub volumes: u64,
+    /// The data of those volumes, counting one copy.
+    #[prost(uint64, tag = "4")]
+    pub used_bytes: u64,
+    /// The limit on that data.
+    #[prost(uint64, optional, tag = "5")]
+    pub max_bytes: ::core::option::Option<u64>,
+    /// The price of 10^9 bytes for one month.
+    #[prost(double, tag = "6")]
+    pub cost_per_gb: f64,
+    /// The price of its data for one month.
+    #[prost(double, tag = "7")]
+    pub cost_per_month: f64,
+}
+impl ::prost::Name for Tier {
+    const NAME: &'static str = "Tier";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Tier".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Tier".into()
+    }
+}
+/// The tiers of the volumes.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VolumeTiers {
+    /// The volumes, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub volumes: ::prost::alloc::vec::Vec<VolumeTier>,
+}
+impl ::prost::Name for VolumeTiers {
+    const NAME: &'static str = "VolumeTiers";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeTiers".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeTiers".into()
+    }
+}
+/// The tier of one volume.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeTier {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// Its tier, unless its pool belongs to none.
+    #[prost(enumeration = "TierLevel", tag = "2")]
+    pub tier: i32,
+    /// Its pool.
+    #[prost(string, tag = "3")]
+    pub pool: ::prost::alloc::string::String,
+    /// The space that one copy occupies, or had occupied before the volume went cold.
+    #[prost(uint64, tag = "4")]
+    pub used_bytes: u64,
+    /// The state of its cold copy, if it has one.
+    #[prost(enumeration = "ColdState", tag = "5")]
+    pub cold_state: i32,
+    /// When a guest last attached or detached, in Unix milliseconds.
+    #[prost(uint64, tag = "6")]
+    pub last_used_ms: u64,
+    /// Whether it is attached now.
+    #[prost(bool, tag = "7")]
+    pub attached: bool,
+}
+impl ::prost::Name for VolumeTier {
+    const NAME: &'static str = "VolumeTier";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeTier".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeTier".into()
+    }
+}
+/// Request of the `SetTier` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetTierRequest {
+    /// The tier.
+    #[prost(enumeration = "TierLevel", tag = "1")]
+    pub tier: i32,
+    /// Its pool, or for the cold tier, its repository. A new tier needs this.
+    #[prost(string, optional, tag = "2")]
+    pub location: ::core::option::Option<::prost::alloc::string::String>,
+    /// The amount of data above which no volume is moved into the tier, or 0 for no limit.
+    #[prost(uint64, optional, tag = "3")]
+    pub max_bytes: ::core::option::Option<u64>,
+    /// The price of 10^9 bytes for one month.
+    #[prost(double, optional, tag = "4")]
+    pub cost_per_gb: ::core::option::Option<f64>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "5")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetTierRequest {
+    const NAME: &'static str = "SetTierRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetTierRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetTierRequest".into()
+    }
+}
+/// Request of the `UnsetTier` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnsetTierRequest {
+    /// The tier.
+    #[prost(enumeration = "TierLevel", tag = "1")]
+    pub tier: i32,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for UnsetTierRequest {
+    const NAME: &'static str = "UnsetTierRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.UnsetTierRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.UnsetTierRequest".into()
+    }
+}
+/// Request of the `MoveToTier` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveToTierRequest {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its new tier.
+    #[prost(enumeration = "TierLevel", tag = "2")]
+    pub tier: i32,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for MoveToTierRequest {
+    const NAME: &'static str = "MoveToTierRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.MoveToTierRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.MoveToTierRequest".into()
+    }
+}
+/// Request of the `RecallVolume` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecallVolumeRequest {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether to restore nothing. The volume keeps what it holds locally, and its backups are unpinned.
+    #[prost(bool, tag = "2")]
+    pub abandon: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for RecallVolumeRequest {
+    const NAME: &'static str = "RecallVolumeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RecallVolumeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RecallVolumeRequest".into()
+    }
+}
+/// A list of lifecycle rules.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LifecycleRules {
+    /// The rules, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub rules: ::prost::alloc::vec::Vec<LifecycleRule>,
+}
+impl ::prost::Name for LifecycleRules {
+    const NAME: &'static str = "LifecycleRules";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LifecycleRules".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LifecycleRules".into()
+    }
+}
+/// A rule that moves or deletes the objects which meet all its conditions.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LifecycleRule {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// What it does. If several rules select an object, the one that goes furthest wins.
+    #[prost(enumeration = "LifecycleAction", tag = "2")]
+    pub action: i32,
+    /// Whether it is applied.
+    #[prost(bool, tag = "3")]
+    pub enabled: bool,
+    /// Whether it selects snapshots instead of volumes.
+    #[prost(bool, tag = "4")]
+    pub snapshots: bool,
+    /// The pattern for the name of a volume, or for `VOLUME@SNAPSHOT`.
+    #[prost(string, optional, tag = "5")]
+    pub pattern: ::core::option::Option<::prost::alloc::string::String>,
+    /// The conditions on the object's labels.
+    #[prost(string, optional, tag = "6")]
+    pub selector: ::core::option::Option<::prost::alloc::string::String>,
+    /// The tier in which a volume must be.
+    #[prost(enumeration = "TierLevel", tag = "7")]
+    pub from: i32,
+    /// The least time since a volume was used, or since a snapshot was taken.
+    #[prost(uint64, optional, tag = "8")]
+    pub min_age_ms: ::core::option::Option<u64>,
+    /// The least space that one replica of a volume occupies, or the least size of a snapshot.
+    #[prost(uint64, optional, tag = "9")]
+    pub min_bytes: ::core::option::Option<u64>,
+    /// A volume must have been attached less often than this per day.
+    #[prost(double, optional, tag = "10")]
+    pub max_accesses_per_day: ::core::option::Option<f64>,
+}
+impl ::prost::Name for LifecycleRule {
+    const NAME: &'static str = "LifecycleRule";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LifecycleRule".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LifecycleRule".into()
+    }
+}
+/// Request of the `SetLifecycleRule` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetLifecycleRuleRequest {
+    /// The rule.
+    #[prost(message, optional, tag = "1")]
+    pub rule: ::core::option::Option<LifecycleRule>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetLifecycleRuleRequest {
+    const NAME: &'static str = "SetLifecycleRuleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetLifecycleRuleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetLifecycleRuleRequest".into()
+    }
+}
+/// Request of the `EnableLifecycleRule` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EnableLifecycleRuleRequest {
+    /// Name of the rule.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Whether it is to be applied.
+    #[prost(bool, tag = "2")]
+    pub enabled: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for EnableLifecycleRuleRequest {
+    const NAME: &'static str = "EnableLifecycleRuleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.EnableLifecycleRuleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.EnableLifecycleRuleRequest".into()
+    }
+}
+/// Request of the `PlanLifecycle` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlanLifecycleRequest {
+    /// Evaluate only this rule, even if it is disabled.
+    #[prost(string, optional, tag = "1")]
+    pub rule: ::core::option::Option<::prost::alloc::string::String>,
+    /// Evaluate the rules as if this time had passed without any use.
+    #[prost(uint64, tag = "2")]
+    pub later_ms: u64,
+}
+impl ::prost::Name for PlanLifecycleRequest {
+    const NAME: &'static str = "PlanLifecycleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PlanLifecycleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PlanLifecycleRequest".into()
+    }
+}
+/// What the lifecycle rules ask for.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LifecyclePlan {
+    /// The steps.
+    #[prost(message, repeated, tag = "1")]
+    pub steps: ::prost::alloc::vec::Vec<LifecycleStep>,
+}
+impl ::prost::Name for LifecyclePlan {
+    const NAME: &'static str = "LifecyclePlan";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LifecyclePlan".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LifecyclePlan".into()
+    }
+}
+/// What a rule asks for one object.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LifecycleStep {
+    /// `VOLUME` or `VOLUME@SNAPSHOT`.
+    #[prost(string, tag = "1")]
+    pub object: ::prost::alloc::string::String,
+    /// The id of the volume.
+    #[prost(uint64, tag = "2")]
+    pub volume_id: u64,
+    /// Name of the rule.
+    #[prost(string, tag = "3")]
+    pub rule: ::prost::alloc::string::String,
+    /// The action.
+    #[prost(enumeration = "LifecycleAction", tag = "4")]
+    pub action: i32,
+    /// The object's age, in the sense of the rule.
+    #[prost(uint64, tag = "5")]
+    pub age_ms: u64,
+    /// The object's size, in the sense of the rule.
+    #[prost(uint64, tag = "6")]
+    pub bytes: u64,
+    /// Why the step is not taken, if it is not.
+    #[prost(string, optional, tag = "7")]
+    pub obstacle: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for LifecycleStep {
+    const NAME: &'static str = "LifecycleStep";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LifecycleStep".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LifecycleStep".into()
+    }
+}
+/// The settings of all read caches.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CacheConfig {
+    /// The limit on the memory of each cache. 0 turns the caches off.
+    #[prost(uint64, tag = "1")]
+    pub max_bytes: u64,
+    /// The limit on the number of entries in each cache.
+    #[prost(uint64, tag = "2")]
+    pub max_entries: u64,
+    /// The limit on the age of an entry.
+    #[prost(uint64, tag = "3")]
+    pub ttl_ms: u64,
+    /// Whether entries in memory are compressed with LZ4.
+    #[prost(bool, tag = "4")]
+    pub compress: bool,
+    /// The most bytes that are fetched ahead of a sequential reader.
+    #[prost(uint64, tag = "5")]
+    pub read_ahead_bytes: u64,
+    /// The Redis servers through which the caches share entries, as `host:port`.
+    #[prost(string, repeated, tag = "6")]
+    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for CacheConfig {
+    const NAME: &'static str = "CacheConfig";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.CacheConfig".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.CacheConfig".into()
+    }
+}
+/// Request of the `SetCache` call. The settings that it omits keep their values.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetCacheRequest {
+    /// The limit on the memory of each cache: 0, or at least 1 MiB.
+    #[prost(uint64, optional, tag = "1")]
+    pub max_bytes: ::core::option::Option<u64>,
+    /// The limit on the number of entries in each cache.
+    #[prost(uint64, optional, tag = "2")]
+    pub max_entries: ::core::option::Option<u64>,
+    /// The limit on the age of an entry, at least a second.
+    #[prost(uint64, optional, tag = "3")]
+    pub ttl_ms: ::core::option::Option<u64>,
+    /// Whether entries in memory are compressed with LZ4.
+    #[prost(bool, optional, tag = "4")]
+    pub compress: ::core::option::Option<bool>,
+    /// The most bytes that are fetched ahead of a sequential reader, up to 16 MiB.
+    #[prost(uint64, optional, tag = "5")]
+    pub read_ahead_bytes: ::core::option::Option<u64>,
+    /// The Redis servers, as `host:port`.
+    #[prost(string, repeated, tag = "6")]
+    pub redis_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Their password, or the empty string for none.
+    #[prost(string, optional, tag = "7")]
+    pub redis_password: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether to stop using Redis, and to forget its password and the key of its entries.
+    #[prost(bool, tag = "8")]
+    pub no_redis: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "9")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetCacheRequest {
+    const NAME: &'static str = "SetCacheRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetCacheRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetCacheRequest".into()
+    }
+}
+/// A tier of storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum TierLevel {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The pool for volumes in active use.
+    Hot = 1,
+    /// A cheaper pool.
+    Warm = 2,
+    /// A backup repository.
+    Cold = 3,
+}
+impl TierLevel {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "TIER_LEVEL_UNSPECIFIED",
+            Self::Hot => "TIER_LEVEL_HOT",
+            Self::Warm => "TIER_LEVEL_WARM",
+            Self::Cold => "TIER_LEVEL_COLD",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "TIER_LEVEL_UNSPECIFIED" => Some(Self::Unspecified),
+            "TIER_LEVEL_HOT" => Some(Self::Hot),
+            "TIER_LEVEL_WARM" => Some(Self::Warm),
+            "TIER_LEVEL_COLD" => Some(Self::Cold),
+            _ => None,
+        }
+    }
+}
+/// Where the data of a volume with a cold copy is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ColdState {
+    /// The volume has no cold copy.
+    Unspecified = 0,
+    /// The cold copy is being made. All local data is intact.
+    Archiving = 1,
+    /// The cold copy is verified, and the local data is being freed.
+    Freeing = 2,
+    /// Only the repository has the data.
+    Cold = 3,
+    /// The cold copy is being restored.
+    Recalling = 4,
+    /// After a loss of metadata, a guest has used the volume although its data is in the repository.
+    Conflict = 5,
+}
+impl ColdState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "COLD_STATE_UNSPECIFIED",
+            Self::Archiving => "COLD_STATE_ARCHIVING",
+            Self::Freeing => "COLD_STATE_FREEING",
+            Self::Cold => "COLD_STATE_COLD",
+            Self::Recalling => "COLD_STATE_RECALLING",
+            Self::Conflict => "COLD_STATE_CONFLICT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "COLD_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "COLD_STATE_ARCHIVING" => Some(Self::Archiving),
+            "COLD_STATE_FREEING" => Some(Self::Freeing),
+            "COLD_STATE_COLD" => Some(Self::Cold),
+            "COLD_STATE_RECALLING" => Some(Self::Recalling),
+            "COLD_STATE_CONFLICT" => Some(Self::Conflict),
+            _ => None,
+        }
+    }
+}
+/// What a lifecycle rule does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LifecycleAction {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// Moves a volume to the hot tier.
+    MoveToHot = 1,
+    /// Moves a volume to the warm tier.
+    MoveToWarm = 2,
+    /// Moves a volume or a snapshot to the cold tier.
+    MoveToCold = 3,
+    /// Moves a volume to the trash, or deletes a snapshot.
+    Delete = 4,
+}
+impl LifecycleAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "LIFECYCLE_ACTION_UNSPECIFIED",
+            Self::MoveToHot => "LIFECYCLE_ACTION_MOVE_TO_HOT",
+            Self::MoveToWarm => "LIFECYCLE_ACTION_MOVE_TO_WARM",
+            Self::MoveToCold => "LIFECYCLE_ACTION_MOVE_TO_COLD",
+            Self::Delete => "LIFECYCLE_ACTION_DELETE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LIFECYCLE_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "LIFECYCLE_ACTION_MOVE_TO_HOT" => Some(Self::MoveToHot),
+            "LIFECYCLE_ACTION_MOVE_TO_WARM" => Some(Self::MoveToWarm),
+            "LIFECYCLE_ACTION_MOVE_TO_COLD" => Some(Self::MoveToCold),
+            "LIFECYCLE_ACTION_DELETE" => Some(Self::Delete),
+            _ => None,
+        }
     }
 }
 /// The empty response of a call that succeeded.
@@ -4122,38 +5882,6 @@ impl ::prost::Name for DeleteVolumeRequest {
         "/blockd.v1.DeleteVolumeRequest".into()
     }
 }
-/// The rules that select which snapshots of a policy are retained.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Retention {
-    /// Number of most recent snapshots to retain.
-    #[prost(uint32, tag = "1")]
-    pub last: u32,
-    /// Number of hours for which one snapshot each is retained.
-    #[prost(uint32, tag = "2")]
-    pub hourly: u32,
-    /// Number of days for which one snapshot each is retained.
-    #[prost(uint32, tag = "3")]
-    pub daily: u32,
-    /// Number of weeks for which one snapshot each is retained.
-    #[prost(uint32, tag = "4")]
-    pub weekly: u32,
-    /// Number of months for which one snapshot each is retained.
-    #[prost(uint32, tag = "5")]
-    pub monthly: u32,
-    /// Number of years for which one snapshot each is retained.
-    #[prost(uint32, tag = "6")]
-    pub yearly: u32,
-}
-impl ::prost::Name for Retention {
-    const NAME: &'static str = "Retention";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Retention".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Retention".into()
-    }
-}
 /// Request of the `CreatePolicy` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreatePolicyRequest {
@@ -5505,6 +7233,24 @@ pub struct Job {
     /// For a drain, the number of replicas that still have to move.
     #[prost(uint64, tag = "11")]
     pub replicas_left: u64,
+    /// The node whose backup daemon has claimed the job most recently, if any.
+    #[prost(string, tag = "12")]
+    pub node: ::prost::alloc::string::String,
+    /// How often a backup daemon has claimed it.
+    #[prost(uint32, tag = "13")]
+    pub attempts: u32,
+    /// Whether it was asked to stop. It ends when a backup daemon has cleaned up.
+    #[prost(bool, tag = "14")]
+    pub cancel_requested: bool,
+    /// Its current step, or once it is done, its result. Only backup daemons report these.
+    #[prost(string, tag = "15")]
+    pub message: ::prost::alloc::string::String,
+    /// The result of a backup daemon for programs. Its form depends on the kind. Lists omit it.
+    #[prost(string, tag = "16")]
+    pub result: ::prost::alloc::string::String,
+    /// The error of a backup daemon's latest attempt.
+    #[prost(message, optional, tag = "17")]
+    pub failure: ::core::option::Option<ErrorDetail>,
 }
 impl ::prost::Name for Job {
     const NAME: &'static str = "Job";
@@ -7255,681 +9001,6 @@ impl ::prost::Name for ShutdownResponse {
         "/blockd.v1.ShutdownResponse".into()
     }
 }
-/// The request of a call that lists all objects of one kind.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListRequest {}
-impl ::prost::Name for ListRequest {
-    const NAME: &'static str = "ListRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListRequest".into()
-    }
-}
-/// The request of a call that lists one entry per volume and repository.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListByVolumeRequest {
-    /// Return only the entries of this volume.
-    #[prost(string, optional, tag = "1")]
-    pub volume: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for ListByVolumeRequest {
-    const NAME: &'static str = "ListByVolumeRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListByVolumeRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListByVolumeRequest".into()
-    }
-}
-/// A list of backup repositories.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Repositories {
-    /// The repositories, by name.
-    #[prost(message, repeated, tag = "1")]
-    pub repositories: ::prost::alloc::vec::Vec<Repository>,
-}
-impl ::prost::Name for Repositories {
-    const NAME: &'static str = "Repositories";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Repositories".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Repositories".into()
-    }
-}
-/// A backup repository, without its key and its credentials.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Repository {
-    /// Its name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// `s3://BUCKET/PREFIX` or a directory.
-    #[prost(string, tag = "2")]
-    pub url: ::prost::alloc::string::String,
-    /// When the cluster's metadata was last backed up, if ever.
-    #[prost(uint64, tag = "3")]
-    pub metadata_ms: u64,
-    /// Why the latest backup of the metadata failed, if it did.
-    #[prost(string, optional, tag = "4")]
-    pub metadata_failure: ::core::option::Option<::prost::alloc::string::String>,
-    /// When it was last pruned, if ever.
-    #[prost(uint64, tag = "5")]
-    pub pruned_ms: u64,
-    /// When it was last verified, if ever.
-    #[prost(uint64, tag = "6")]
-    pub verified_ms: u64,
-    /// The ids of up to 200 backups that are known to be damaged.
-    #[prost(string, repeated, tag = "7")]
-    pub damaged: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for Repository {
-    const NAME: &'static str = "Repository";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Repository".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Repository".into()
-    }
-}
-/// One backup of a volume.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VolumeBackup {
-    /// Its id.
-    #[prost(string, tag = "1")]
-    pub id: ::prost::alloc::string::String,
-    /// The name of the cluster that made it.
-    #[prost(string, tag = "2")]
-    pub cluster: ::prost::alloc::string::String,
-    /// The policy that made it, if any.
-    #[prost(string, tag = "3")]
-    pub policy: ::prost::alloc::string::String,
-    /// When its snapshot was taken.
-    #[prost(uint64, tag = "4")]
-    pub taken_ms: u64,
-    /// The size of the volume in bytes.
-    #[prost(uint64, tag = "5")]
-    pub size: u64,
-    /// The bytes that were read from the volume.
-    #[prost(uint64, tag = "6")]
-    pub read_bytes: u64,
-    /// The bytes that were added to the repository.
-    #[prost(uint64, tag = "7")]
-    pub uploaded_bytes: u64,
-    /// Whether the volume was encrypted. The backup always is.
-    #[prost(bool, tag = "8")]
-    pub encrypted: bool,
-    /// Whether a verification or a drill has found it damaged.
-    #[prost(bool, tag = "9")]
-    pub damaged: bool,
-}
-impl ::prost::Name for VolumeBackup {
-    const NAME: &'static str = "VolumeBackup";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.VolumeBackup".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.VolumeBackup".into()
-    }
-}
-/// The volumes that this cluster backs up.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LatestBackups {
-    /// The entries, by repository and volume.
-    #[prost(message, repeated, tag = "1")]
-    pub volumes: ::prost::alloc::vec::Vec<LatestBackup>,
-}
-impl ::prost::Name for LatestBackups {
-    const NAME: &'static str = "LatestBackups";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LatestBackups".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LatestBackups".into()
-    }
-}
-/// The state of the backups of one volume to one repository.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LatestBackup {
-    /// Name of the repository.
-    #[prost(string, tag = "1")]
-    pub repository: ::prost::alloc::string::String,
-    /// Name of the volume.
-    #[prost(string, tag = "2")]
-    pub volume: ::prost::alloc::string::String,
-    /// The newest backup that this cluster has made.
-    #[prost(message, optional, tag = "3")]
-    pub backup: ::core::option::Option<VolumeBackup>,
-    /// How long it took, in milliseconds.
-    #[prost(uint64, optional, tag = "4")]
-    pub duration_ms: ::core::option::Option<u64>,
-    /// Why the latest backup failed, if it did.
-    #[prost(string, optional, tag = "5")]
-    pub failure: ::core::option::Option<::prost::alloc::string::String>,
-    /// When the next backup was due, if it is overdue.
-    #[prost(uint64, optional, tag = "6")]
-    pub overdue_since_ms: ::core::option::Option<u64>,
-}
-impl ::prost::Name for LatestBackup {
-    const NAME: &'static str = "LatestBackup";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.LatestBackup".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.LatestBackup".into()
-    }
-}
-/// Request of the `ListBackups` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListBackupsRequest {
-    /// Name of the repository.
-    #[prost(string, tag = "1")]
-    pub repository: ::prost::alloc::string::String,
-    /// Name of the volume.
-    #[prost(string, tag = "2")]
-    pub volume: ::prost::alloc::string::String,
-}
-impl ::prost::Name for ListBackupsRequest {
-    const NAME: &'static str = "ListBackupsRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ListBackupsRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ListBackupsRequest".into()
-    }
-}
-/// The backups of one volume in one repository.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Backups {
-    /// The newest 400 backups, oldest first.
-    #[prost(message, repeated, tag = "1")]
-    pub backups: ::prost::alloc::vec::Vec<VolumeBackup>,
-    /// The number of older ones, which only `blockctl backup list --url` shows.
-    #[prost(uint64, tag = "2")]
-    pub omitted: u64,
-}
-impl ::prost::Name for Backups {
-    const NAME: &'static str = "Backups";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Backups".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Backups".into()
-    }
-}
-/// A list of backup policies.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct BackupPolicies {
-    /// The policies, by name.
-    #[prost(message, repeated, tag = "1")]
-    pub policies: ::prost::alloc::vec::Vec<BackupPolicy>,
-}
-impl ::prost::Name for BackupPolicies {
-    const NAME: &'static str = "BackupPolicies";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.BackupPolicies".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.BackupPolicies".into()
-    }
-}
-/// A policy that backs up volumes on a schedule.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BackupPolicy {
-    /// Its name.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The repository for its backups.
-    #[prost(string, tag = "2")]
-    pub repository: ::prost::alloc::string::String,
-    /// The patterns for the names of its volumes.
-    #[prost(string, repeated, tag = "3")]
-    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The conditions on the labels of its volumes.
-    #[prost(string, optional, tag = "4")]
-    pub selector: ::core::option::Option<::prost::alloc::string::String>,
-    /// Whether its volumes are snapshotted at the same instant.
-    #[prost(bool, tag = "5")]
-    pub group: bool,
-    /// When it runs.
-    #[prost(string, tag = "6")]
-    pub schedule: ::prost::alloc::string::String,
-    /// Which backups it retains. If all rules are 0, it retains all.
-    #[prost(message, optional, tag = "7")]
-    pub keep: ::core::option::Option<Retention>,
-    /// When its backups are tested.
-    #[prost(string, optional, tag = "8")]
-    pub drill_schedule: ::core::option::Option<::prost::alloc::string::String>,
-    /// The number of volumes that its latest run selected.
-    #[prost(uint64, tag = "9")]
-    pub selected_count: u64,
-    /// When it last ran, if ever.
-    #[prost(uint64, tag = "10")]
-    pub last_run_ms: u64,
-    /// When it runs next. This is in the past if no daemon has started the run.
-    #[prost(uint64, optional, tag = "11")]
-    pub next_run_ms: ::core::option::Option<u64>,
-    /// Whether any of its backups is overdue.
-    #[prost(bool, tag = "12")]
-    pub overdue: bool,
-    /// Whether any of its drills is overdue.
-    #[prost(bool, tag = "13")]
-    pub drill_overdue: bool,
-}
-impl ::prost::Name for BackupPolicy {
-    const NAME: &'static str = "BackupPolicy";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.BackupPolicy".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.BackupPolicy".into()
-    }
-}
-/// A list of restore drills.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Drills {
-    /// The drills, by repository and volume.
-    #[prost(message, repeated, tag = "1")]
-    pub drills: ::prost::alloc::vec::Vec<Drill>,
-}
-impl ::prost::Name for Drills {
-    const NAME: &'static str = "Drills";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Drills".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Drills".into()
-    }
-}
-/// The latest restore drill of a volume's backups.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Drill {
-    /// Name of the repository.
-    #[prost(string, tag = "1")]
-    pub repository: ::prost::alloc::string::String,
-    /// Name of the volume.
-    #[prost(string, tag = "2")]
-    pub volume: ::prost::alloc::string::String,
-    /// The id of the backup that was restored.
-    #[prost(string, tag = "3")]
-    pub backup: ::prost::alloc::string::String,
-    /// The hook that checked the restored volume.
-    #[prost(string, optional, tag = "4")]
-    pub command: ::core::option::Option<::prost::alloc::string::String>,
-    /// When the drill ended.
-    #[prost(uint64, tag = "5")]
-    pub finished_ms: u64,
-    /// How long the restore took, in milliseconds. 0 if the drill failed.
-    #[prost(uint64, tag = "6")]
-    pub restore_ms: u64,
-    /// The bytes that were restored.
-    #[prost(uint64, tag = "7")]
-    pub bytes: u64,
-    /// Why the drill failed. Unset if it passed.
-    #[prost(string, optional, tag = "8")]
-    pub failure: ::core::option::Option<::prost::alloc::string::String>,
-    /// When a drill last passed, if ever.
-    #[prost(uint64, tag = "9")]
-    pub passed_ms: u64,
-    /// When the next drill was due, if it is overdue.
-    #[prost(uint64, optional, tag = "10")]
-    pub overdue_since_ms: ::core::option::Option<u64>,
-}
-impl ::prost::Name for Drill {
-    const NAME: &'static str = "Drill";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Drill".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Drill".into()
-    }
-}
-/// A list of standbys.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Standbys {
-    /// The standbys, by name.
-    #[prost(message, repeated, tag = "1")]
-    pub standbys: ::prost::alloc::vec::Vec<Standby>,
-}
-impl ::prost::Name for Standbys {
-    const NAME: &'static str = "Standbys";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Standbys".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Standbys".into()
-    }
-}
-/// A volume that follows the backups of another cluster.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Standby {
-    /// Name of the volume.
-    #[prost(string, tag = "1")]
-    pub volume: ::prost::alloc::string::String,
-    /// The repository with those backups.
-    #[prost(string, tag = "2")]
-    pub repository: ::prost::alloc::string::String,
-    /// Its state.
-    #[prost(enumeration = "StandbyState", tag = "3")]
-    pub state: i32,
-    /// The age of its data in milliseconds. Before the first update, the time since it was added.
-    #[prost(uint64, tag = "4")]
-    pub lag_ms: u64,
-    /// The lag above which the cluster warns.
-    #[prost(uint64, tag = "5")]
-    pub max_lag_ms: u64,
-    /// The id of the backup that it holds.
-    #[prost(string, optional, tag = "6")]
-    pub backup: ::core::option::Option<::prost::alloc::string::String>,
-    /// The name of the cluster that made that backup.
-    #[prost(string, optional, tag = "7")]
-    pub cluster: ::core::option::Option<::prost::alloc::string::String>,
-    /// Why the latest update failed, if it did.
-    #[prost(string, optional, tag = "8")]
-    pub failure: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for Standby {
-    const NAME: &'static str = "Standby";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Standby".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Standby".into()
-    }
-}
-/// A list of tiers.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Tiers {
-    /// The tiers that have been set up, from hot to cold.
-    #[prost(message, repeated, tag = "1")]
-    pub tiers: ::prost::alloc::vec::Vec<Tier>,
-}
-impl ::prost::Name for Tiers {
-    const NAME: &'static str = "Tiers";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Tiers".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Tiers".into()
-    }
-}
-/// A tier and its contents.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Tier {
-    /// The tier.
-    #[prost(enumeration = "TierLevel", tag = "1")]
-    pub tier: i32,
-    /// Its pool, or for the cold tier, its repository.
-    #[prost(string, tag = "2")]
-    pub location: ::prost::alloc::string::String,
-    /// Number of its volumes.
-    #[prost(uint64, tag = "3")]
-    pub volumes: u64,
-    /// The data of those volumes, counting one copy.
-    #[prost(uint64, tag = "4")]
-    pub used_bytes: u64,
-    /// The limit on that data.
-    #[prost(uint64, optional, tag = "5")]
-    pub max_bytes: ::core::option::Option<u64>,
-    /// The price of 10^9 bytes for one month.
-    #[prost(double, tag = "6")]
-    pub cost_per_gb: f64,
-    /// The price of its data for one month.
-    #[prost(double, tag = "7")]
-    pub cost_per_month: f64,
-}
-impl ::prost::Name for Tier {
-    const NAME: &'static str = "Tier";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Tier".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Tier".into()
-    }
-}
-/// A list of tasks.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Tasks {
-    /// The tasks that have not ended, and the recent ones that have. The oldest is first.
-    #[prost(message, repeated, tag = "1")]
-    pub tasks: ::prost::alloc::vec::Vec<Task>,
-}
-impl ::prost::Name for Tasks {
-    const NAME: &'static str = "Tasks";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Tasks".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Tasks".into()
-    }
-}
-/// Request of the `ShowTask` and `CancelTask` calls.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TaskRequest {
-    /// Id of the task.
-    #[prost(uint64, tag = "1")]
-    pub task: u64,
-}
-impl ::prost::Name for TaskRequest {
-    const NAME: &'static str = "TaskRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.TaskRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.TaskRequest".into()
-    }
-}
-/// A job of the backup daemons.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Task {
-    /// Its id.
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// Its work.
-    #[prost(enumeration = "JobKind", tag = "2")]
-    pub kind: i32,
-    /// The object that it works on, such as `volume web`.
-    #[prost(string, tag = "3")]
-    pub target: ::prost::alloc::string::String,
-    /// Whether it has ended, and how.
-    #[prost(enumeration = "JobState", tag = "4")]
-    pub state: i32,
-    /// Whether it was asked to stop. It ends when a daemon has cleaned up.
-    #[prost(bool, tag = "5")]
-    pub cancel_requested: bool,
-    /// The node that has claimed it most recently.
-    #[prost(string, tag = "6")]
-    pub node: ::prost::alloc::string::String,
-    /// When it was submitted.
-    #[prost(uint64, tag = "7")]
-    pub started_ms: u64,
-    /// When it ended, or 0 until then.
-    #[prost(uint64, tag = "8")]
-    pub ended_ms: u64,
-    /// The progress of the current step.
-    #[prost(uint64, tag = "9")]
-    pub done_bytes: u64,
-    /// The size of the current step, or 0 while it is unknown.
-    #[prost(uint64, tag = "10")]
-    pub total_bytes: u64,
-    /// Its current step, or once it is done, its result.
-    #[prost(string, tag = "11")]
-    pub message: ::prost::alloc::string::String,
-    /// Why it has failed, or why its latest attempt has. Empty otherwise.
-    #[prost(string, tag = "12")]
-    pub reason: ::prost::alloc::string::String,
-    /// The code of that failure, such as `E2823`.
-    #[prost(string, optional, tag = "13")]
-    pub error: ::core::option::Option<::prost::alloc::string::String>,
-}
-impl ::prost::Name for Task {
-    const NAME: &'static str = "Task";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Task".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Task".into()
-    }
-}
-/// Request of the `StartBackup` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct StartBackupRequest {
-    /// Name of the repository.
-    #[prost(string, tag = "1")]
-    pub repository: ::prost::alloc::string::String,
-    /// The volumes. They are snapshotted at the same instant.
-    #[prost(string, repeated, tag = "2")]
-    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-impl ::prost::Name for StartBackupRequest {
-    const NAME: &'static str = "StartBackupRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.StartBackupRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.StartBackupRequest".into()
-    }
-}
-/// Request of the `StartRestore` call.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct StartRestoreRequest {
-    /// Name of the repository.
-    #[prost(string, tag = "1")]
-    pub repository: ::prost::alloc::string::String,
-    /// The id of a backup, or the name of a volume for its newest backup.
-    #[prost(string, tag = "2")]
-    pub backup: ::prost::alloc::string::String,
-    /// The name of the new volume.
-    #[prost(string, tag = "3")]
-    pub name: ::prost::alloc::string::String,
-    /// Its size in bytes. The default is that of the backup.
-    #[prost(uint64, optional, tag = "4")]
-    pub size: ::core::option::Option<u64>,
-    /// Properties that replace those in the backup.
-    #[prost(btree_map = "string, string", tag = "5")]
-    pub properties: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-}
-impl ::prost::Name for StartRestoreRequest {
-    const NAME: &'static str = "StartRestoreRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.StartRestoreRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.StartRestoreRequest".into()
-    }
-}
-/// The state of a standby.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum StandbyState {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// Its data is within the allowed lag.
-    Current = 1,
-    /// Its data is older than the allowed lag.
-    Lagging = 2,
-    /// It has not received a backup yet.
-    Waiting = 3,
-    /// A newer backup is being copied into it.
-    Updating = 4,
-    /// Its latest update has failed.
-    Failed = 5,
-    /// It is becoming an ordinary volume.
-    Promoting = 6,
-}
-impl StandbyState {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "STANDBY_STATE_UNSPECIFIED",
-            Self::Current => "STANDBY_STATE_CURRENT",
-            Self::Lagging => "STANDBY_STATE_LAGGING",
-            Self::Waiting => "STANDBY_STATE_WAITING",
-            Self::Updating => "STANDBY_STATE_UPDATING",
-            Self::Failed => "STANDBY_STATE_FAILED",
-            Self::Promoting => "STANDBY_STATE_PROMOTING",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "STANDBY_STATE_UNSPECIFIED" => Some(Self::Unspecified),
-            "STANDBY_STATE_CURRENT" => Some(Self::Current),
-            "STANDBY_STATE_LAGGING" => Some(Self::Lagging),
-            "STANDBY_STATE_WAITING" => Some(Self::Waiting),
-            "STANDBY_STATE_UPDATING" => Some(Self::Updating),
-            "STANDBY_STATE_FAILED" => Some(Self::Failed),
-            "STANDBY_STATE_PROMOTING" => Some(Self::Promoting),
-            _ => None,
-        }
-    }
-}
-/// A tier of storage.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum TierLevel {
-    /// Not set, or a value of a later release.
-    Unspecified = 0,
-    /// The pool for volumes in active use.
-    Hot = 1,
-    /// A cheaper pool.
-    Warm = 2,
-    /// A backup repository.
-    Cold = 3,
-}
-impl TierLevel {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "TIER_LEVEL_UNSPECIFIED",
-            Self::Hot => "TIER_LEVEL_HOT",
-            Self::Warm => "TIER_LEVEL_WARM",
-            Self::Cold => "TIER_LEVEL_COLD",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "TIER_LEVEL_UNSPECIFIED" => Some(Self::Unspecified),
-            "TIER_LEVEL_HOT" => Some(Self::Hot),
-            "TIER_LEVEL_WARM" => Some(Self::Warm),
-            "TIER_LEVEL_COLD" => Some(Self::Cold),
-            _ => None,
-        }
-    }
-}
 /// Request of the `AttachVhostUser` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AttachVhostUserRequest {
@@ -8161,39 +9232,6 @@ impl ::prost::Name for CloseMappingResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.CloseMappingResponse".into()
-    }
-}
-/// A structured error, carried in the details of a gRPC status.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ErrorDetail {
-    /// Stable error code, listed in docs/reference/errors.md. The value 1203 is displayed as E1203.
-    #[prost(uint32, tag = "1")]
-    pub code: u32,
-    /// What failed, for example `volume "v1" is attached on n3 (epoch 41)`.
-    #[prost(string, tag = "2")]
-    pub message: ::prost::alloc::string::String,
-    /// Why it failed. May be empty.
-    #[prost(string, tag = "3")]
-    pub cause: ::prost::alloc::string::String,
-    /// What to do next, usually a command. May be empty.
-    #[prost(string, tag = "4")]
-    pub fix: ::prost::alloc::string::String,
-    /// Set if the metad that received the request is not the leader. Holds the leader's `host:port`, or is empty
-    /// if no leader is known.
-    #[prost(string, optional, tag = "5")]
-    pub leader: ::core::option::Option<::prost::alloc::string::String>,
-    /// Exit code that blockctl uses for this error.
-    #[prost(uint32, tag = "6")]
-    pub exit_code: u32,
-}
-impl ::prost::Name for ErrorDetail {
-    const NAME: &'static str = "ErrorDetail";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ErrorDetail".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ErrorDetail".into()
     }
 }
 /// Request of the `ShowOverview` call.
@@ -8944,7 +9982,11 @@ impl ::prost::Name for SnapshotPart {
     }
 }
 words!(Callers);
+words!(StandbyState);
 words!(WriteMode);
+words!(TierLevel);
+words!(ColdState);
+words!(LifecycleAction);
 words!(MetadRole);
 words!(RotationStep);
 words!(Health);
@@ -8960,8 +10002,6 @@ words!(ReplicaState);
 words!(WaitFor);
 words!(JobKind);
 words!(JobState);
-words!(StandbyState);
-words!(TierLevel);
 words!(HistoryRange);
 words!(VolumeOrder);
 words!(VolumeFilter);

@@ -65,6 +65,7 @@ fn write_value(field: &Field, value: &Value) -> Json {
         // Widening would turn 0.1 into 0.10000000149011612.
         Value::F32(number) => number.to_string().parse::<f64>().ok().into(),
         Value::Bool(flag) => (*flag).into(),
+        Value::String(text) if field.json.embedded => text.parse().unwrap_or_default(),
         Value::String(text) => text.as_str().into(),
         Value::Bytes(bytes) => hex::encode(bytes).into(),
         Value::EnumNumber(number) => {

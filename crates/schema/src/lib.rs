@@ -6,7 +6,7 @@
 //! | File | Caller and server | Purpose |
 //! | --- | --- | --- |
 //! | `cluster.proto` | Clients to metad | All administrative calls. The files that it imports have more messages |
-//! | `monitor.proto` | HTTP clients to metad | The overview, the history, searches and the state of backups |
+//! | `monitor.proto` | HTTP clients to metad | The overview, the history and searches |
 //! | `access.proto` | blockctl and daemons to metad | Creating or joining a cluster, and renewing certificates |
 //! | `admin.proto` | blockctl to blockd | Status, drives and shutdown of one node |
 //! | `devices.proto` | blockctl and blockd-map to blockd | vhost-user-blk sockets and kernel block devices |
@@ -22,6 +22,7 @@ pub mod compat;
 pub mod json;
 mod methods;
 pub mod reflect;
+pub mod selector;
 pub mod telemetry;
 
 /// Implements `Display` and `FromStr` for a generated enum, with the words that JSON uses.

@@ -92,6 +92,12 @@ impl v1::Snapshot {
 }
 
 impl v1::Job {
+    /// Returns the result of a backup daemon, or null.
+    #[must_use]
+    pub fn result_json(&self) -> serde_json::Value {
+        self.result.parse().unwrap_or_default()
+    }
+
     /// Returns whether the job will do no more work.
     #[must_use]
     pub fn has_ended(&self) -> bool {
@@ -110,5 +116,20 @@ impl From<schedule::Retention> for v1::Retention {
 impl From<v1::Retention> for schedule::Retention {
     fn from(v1::Retention { last, hourly, daily, weekly, monthly, yearly }: v1::Retention) -> Self {
         Self { last, hourly, daily, weekly, monthly, yearly }
+    }
+}
+
+impl From<v1::CacheConfig> for v1::SetCacheRequest {
+    fn from(config: v1::CacheConfig) -> Self {
+        v1::SetCacheRequest {
+            max_bytes: Some(config.max_bytes),
+            max_entries: Some(config.max_entries),
+            ttl_ms: Some(config.ttl_ms),
+            compress: Some(config.compress),
+            read_ahead_bytes: Some(config.read_ahead_bytes),
+            no_redis: config.redis_hosts.is_empty(),
+            redis_hosts: config.redis_hosts,
+            ..Default::default()
+        }
     }
 }

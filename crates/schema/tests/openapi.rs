@@ -118,6 +118,7 @@ impl Components {
         match kind {
             _ if field.json.hex => string("[0-9a-f]{16}"),
             _ if !field.json.prefix.is_empty() => string(&format!("{}[0-9]{{1,19}}", field.json.prefix)),
+            _ if field.json.embedded => json!({}),
             Kind::Bytes => string("([0-9a-f]{2})*"),
             Kind::String => json!({"type": "string"}),
             Kind::Bool => json!({"type": "boolean"}),

@@ -10,7 +10,6 @@
 //! n1/             blockd.toml, state/, drive0, nbd.sock, admin.sock, log, pid
 //! b1/             The backup daemon of n1, with `dev up --backup`: state/, nbd.sock, log, pid
 //! hooks/          The hooks of the backup daemons. `dev up` does not create it.
-//! clock-offset    A duration by which tests advance the clock of the backup daemons.
 //! ```
 
 use crate::{DevError, Result, SOCKET_PATH_MAX, io_error, read_optional};
@@ -151,13 +150,8 @@ impl DevCluster {
             ("--socket", self.backup_socket(daemon.number)),
             ("--state-dir", self.daemon_dir(daemon).join("state")),
             ("--hooks-dir", self.dir.join("hooks")),
-            ("--clock-offset-file", self.clock_file()),
         ];
         metads.chain(others).collect()
-    }
-
-    fn clock_file(&self) -> PathBuf {
-        self.dir.join("clock-offset")
     }
 
     /// Returns the path of a node's admin socket.
@@ -288,7 +282,6 @@ impl DevCluster {
             self.addresses_file(),
             self.token_file(),
             self.key_file(),
-            self.clock_file(),
             self.marker_file(),
             self.info_file(),
         ]) {

@@ -5,11 +5,12 @@
 
 use crate::Daemon;
 use backup::ChunkCacheStats;
-use backup::cache::{SECRET_KEY, SETTINGS_KEY, Secret, Settings};
+use backup::cache::{Secret, Settings};
 use bytes::Bytes;
 use cache::redis::Redis;
 use cache::{Limits, Lru, ReadAhead, Window};
-use client::control::{Control, ControlError};
+use client::control::Control;
+use client::records;
 use proto::{Span, Time};
 use repository::{BoxFuture, Repository};
 use std::cell::Cell;
@@ -151,15 +152,15 @@ impl Cache {
 
     /// Applies the current settings, or keeps the previous ones if metad does not respond in time.
     async fn refresh(&self, control: &Control) {
-        let value = async |key: &str| -> Result<Option<String>, ControlError> {
-            let records = client::records::read(control, key).await?;
-            Ok(records.iter().find(|record| record.0 == key).map(|record| record.1.to_owned()))
-        };
-        let both = futures_util::future::try_join(value(SETTINGS_KEY), value(SECRET_KEY));
+        let both = futures_util::future::try_join(
+            records::get::<Settings>(control, ""),
+            records::get::<Secret>(control, ""),
+        );
         if let Ok(Ok((settings, secret))) = timeout(REFRESH_INTERVAL, both).await {
-            let (settings, secret) =
-                (Settings::from_record(settings.as_deref()), Secret::from_record(secret.as_deref()));
-            locked(&self.state).configure(settings, secret);
+            locked(&self.state).configure(
+                settings.map(|stored| stored.value).unwrap_or_default(),
+                secret.map(|stored| stored.value),
+            );
         }
     }
 

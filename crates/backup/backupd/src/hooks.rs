@@ -258,7 +258,6 @@ mod tests {
             state_dir: path.clone(),
             hooks_dir: path.clone(),
             max_tasks: 1,
-            clock_offset_file: None,
         };
         install(&path, "log.sh", &format!("echo \"$@\" >> {}", log.display()), 0o755);
         install(&path, "fail", "echo no database; exit 3", 0o755);

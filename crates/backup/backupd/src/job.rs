@@ -1,8 +1,9 @@
 //! A task that this daemon has claimed.
 
 use crate::{Daemon, Error, Result};
-use backup::{Task, TaskId, TaskState};
+use backup::{Task, TaskState};
 use client::records::{self, Commit};
+use proto::JobId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -50,9 +51,9 @@ impl Job {
         self.task.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the task's number.
-    pub fn id(&self) -> TaskId {
-        self.task().id
+    /// Returns the ID by which users know the task.
+    pub fn id(&self) -> JobId {
+        self.daemon.records().job_id(self.task().id)
     }
 
     /// Returns a name part that is the same in every attempt, and that no other task has, not even after the
@@ -114,7 +115,7 @@ impl Job {
 
     /// Stores the task with `change` applied, together with `commit`.
     pub(crate) async fn write(&self, commit: Commit, change: impl Fn(&mut Task)) -> Result<()> {
-        let (control, name) = (&self.daemon.control, self.id().record_name());
+        let (control, name) = (&self.daemon.control, self.task().id.record_name());
         let mut version = self.version.lock().await;
         loop {
             let mut task = self.task().clone();

@@ -6,8 +6,8 @@
 //! - Work is a *task* record. A daemon claims it by compare-and-swap and keeps rewriting it with its progress. If
 //!   the record stops changing, another daemon takes the task over. **Every task must therefore be safe to stop at
 //!   any `await`, and to run again from its start.**
-//! - The *schedulers* run in every daemon. They create tasks together with a compare-and-swap on their own record,
-//!   so only one daemon succeeds.
+//! - The metad leader submits the work that is due. Only the updates of standbys are found here, because that needs the
+//!   repository. Each is submitted with a compare-and-swap on its standby, so only one daemon succeeds.
 //! - A daemon that has lost a task may not know it yet. It can no longer change records, because each of its commits
 //!   expects the task's version, and it can no longer write to a volume, because its successor replaces the ticket
 //!   of the volume's hold.
@@ -16,7 +16,6 @@
 //! | --- | --- |
 //! | [`service`] | the flags, and the state that all parts share |
 //! | `runner`, [`job`] | claiming tasks, and the handle through which a task reports and commits |
-//! | `scheduler` | starting the work of policies, and the upkeep |
 //! | `tasks` | the code of each kind of task |
 //! | [`repositories`], [`volumes`], [`transfer`] | repositories, volumes, and copying between them |
 //! | `hooks` | the executables that root has installed |
@@ -32,7 +31,7 @@ mod hooks;
 pub mod job;
 pub mod repositories;
 mod runner;
-mod scheduler;
+
 pub mod service;
 mod tasks;
 pub mod tiers;

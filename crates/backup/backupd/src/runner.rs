@@ -182,17 +182,17 @@ impl Runner {
         (task.state, task.node, task.claims) =
             (TaskState::Running, self.daemon.node.clone(), task.claims + 1);
         if task.started_ms == 0 {
-            task.started_ms = platform::wall_ms();
+            task.started_ms = self.daemon.now_ms();
         }
         let commit = Commit::new().expect::<Task>(&name, version).put(&name, &task);
         let Some(version) = commit.try_send(&self.daemon.control).await? else { return Ok(()) };
         let (id, is_short) = (task.id, is_short(&task));
-        tracing::info!(task = %id, kind = task.work.kind(), target = task.work.target(), attempt = task.claims, "task started");
+        tracing::info!(task = %self.daemon.records().job_id(id), kind = %task.work.kind(), target = task.work.target(), attempt = task.claims, "task started");
         let (job, runtime) =
             (Job::new(self.daemon.clone(), task, version), tokio::runtime::Handle::current());
         let thread = std::thread::Builder::new().name(format!("task-{id}")).spawn(move || {
             if let Err(error) = runtime.block_on(attempt(&job)) {
-                tracing::warn!(task = %id, %error, "cannot record the end of the task; it will be taken over");
+                tracing::warn!(task = %job.id(), %error, "cannot record the end of the task; it will be taken over");
             }
         });
         let thread = thread.map_err(|error| Error::io("a thread for the task", &error).temporary())?;
@@ -257,7 +257,7 @@ async fn attempt(job: &Job) -> Result<()> {
 async fn finish(job: &Job, outcome: Outcome) -> Result<()> {
     let Outcome { message, result, commit } = outcome;
     let end = |task: &mut Task| {
-        (task.state, task.ended_ms, task.failure) = (TaskState::Done, platform::wall_ms(), None);
+        (task.state, task.ended_ms, task.failure) = (TaskState::Done, job.daemon.now_ms(), None);
         (task.message, task.result, task.done_bytes) = (message.clone(), result.clone(), task.total_bytes);
         task.checkpoint.clear();
     };
@@ -300,12 +300,12 @@ async fn give_up(job: &Job, work: &Work, error: Option<Error>) -> Result<()> {
         Err(error) => {
             let failure = failure.get_or_insert_with(|| error.failure().clone());
             failure.cause = format!("{}; the cleanup failed too: {}", failure.cause, error.failure().message);
-            Commit::new().warning("TaskFailed", &format!("Task {} could not clean up: {error}", job.id()))
+            Commit::new().warning("TaskFailed", &format!("Job {} could not clean up: {error}", job.id()))
         }
     };
     let state = if failure.is_some() { TaskState::Failed } else { TaskState::Cancelled };
     let end = |task: &mut Task| {
-        (task.state, task.ended_ms, task.failure) = (state, platform::wall_ms(), failure.clone())
+        (task.state, task.ended_ms, task.failure) = (state, job.daemon.now_ms(), failure.clone())
     };
     job.write(commit, end).await?;
     match failure {

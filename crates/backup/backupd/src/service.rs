@@ -1,6 +1,6 @@
 //! The daemon's flags, its shared state, and its life from start to shutdown.
 
-use crate::{Result, cache, export, hooks, runner, scheduler};
+use crate::{Result, cache, export, hooks, runner};
 use anyhow::Context;
 use api::v1;
 use api::v1::blockd_admin_client::BlockdAdminClient;
@@ -11,7 +11,7 @@ use std::fs::{DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -41,9 +41,6 @@ pub struct Options {
     /// Number of scheduled tasks that this node runs at once. As many again can run for restores and commands.
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub max_tasks: u16,
-    /// For tests: a file with a duration, such as 30d, that is added to the wall clock.
-    #[arg(long, value_name = "FILE", hide = true)]
-    pub clock_offset_file: Option<PathBuf>,
 }
 
 /// The state that all parts of the daemon share.
@@ -59,21 +56,15 @@ pub struct Daemon {
     pub(crate) cache: Arc<cache::Cache>,
     records: watch::Sender<Arc<Records>>,
     stopping: watch::Sender<bool>,
+    /// The cluster's clock, and when metad reported it.
+    clock: watch::Sender<Option<(u64, Instant)>>,
 }
 
 impl Daemon {
-    /// Returns the time in Unix milliseconds, by which schedules, retention and ages are judged.
+    /// Returns the cluster's clock in Unix milliseconds. This host's own counts only until metad has responded.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
-        platform::wall_ms().saturating_add(self.clock_offset_ms())
-    }
-
-    /// Returns by how much a test has advanced the clock. Times from metad do not include it.
-    #[must_use]
-    pub fn clock_offset_ms(&self) -> u64 {
-        let text =
-            self.options.clock_offset_file.as_ref().and_then(|path| std::fs::read_to_string(path).ok());
-        text.and_then(|text| proto::text::parse_duration(text.trim()).ok()).map_or(0, millis)
+        self.clock.borrow().map_or_else(platform::wall_ms, |(wall_ms, at)| wall_ms + millis(at.elapsed()))
     }
 
     /// Returns the daemon's copy of the records below [`backup::WATCHED`]. It may lag behind, so a commit that is
@@ -112,10 +103,13 @@ impl Daemon {
                 _ => {}
             }
             is_failing = result.is_err();
+            if !is_failing {
+                self.clock.send_replace(Some((watch.wall_ms, Instant::now())));
+            }
             match result {
                 Ok(Some(records)) => {
                     // Each response has all records, so a large cluster is asked less often.
-                    let pause = Duration::from_millis(20 + records.iter().count() as u64);
+                    let pause = Duration::from_millis(20 + records.count() as u64);
                     self.records.send_replace(Arc::new(records));
                     sleep(pause.min(Duration::from_secs(2))).await;
                 }
@@ -207,6 +201,7 @@ pub async fn run(mut options: Options) -> anyhow::Result<()> {
         nbd_socket: options.blockd_socket.with_file_name("").join(blockd.nbd_socket),
         options,
         cache: Arc::default(),
+        clock: watch::Sender::default(),
         records: watch::Sender::default(),
         stopping: watch::Sender::new(false),
     });
@@ -218,7 +213,6 @@ pub async fn run(mut options: Options) -> anyhow::Result<()> {
             daemon.follow_records(),
             cache::run(&daemon),
             runner.run(),
-            scheduler::run(&daemon),
             crate::tiers::schedule(&daemon)
         );
     };

@@ -13,6 +13,7 @@ use nbd::wire::{allocation, changed};
 use proto::ErrorCode;
 use proto::checksum::xxh3;
 use proto::exit;
+use repository::cluster::VOLUME_ID;
 use repository::cluster::{CLUSTER_NAME, ENCRYPTED, VOLUME_SPEC};
 use repository::{BackupRequest, BoxFuture, Control, Manifest, RestoreOptions, Sink, Source};
 use std::collections::BTreeMap;
@@ -23,8 +24,6 @@ use std::time::{Duration, Instant};
 
 /// The key in [`Manifest::properties`] of the volumes that were backed up as a group, with commas between them.
 pub const GROUP_MEMBERS: &str = "group_members";
-/// The key in [`Manifest::properties`] of the volume's ID in its cluster, which tells volumes of one name apart.
-pub const VOLUME_ID: &str = "volume_id";
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a restore flushes the volume and notes how far it has come.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
@@ -142,7 +141,7 @@ pub async fn back_up(
     properties.extend(spec.encrypted.then(|| (ENCRYPTED.to_owned(), "true".to_owned())));
     properties
         .extend((options.members.len() > 1).then(|| (GROUP_MEMBERS.to_owned(), options.members.join(","))));
-    let time = (snapshot.created_ms + daemon.clock_offset_ms()) / 1000;
+    let time = snapshot.created_ms / 1000;
     let request = BackupRequest {
         volume: volume.into(),
         size: snapshot.size,

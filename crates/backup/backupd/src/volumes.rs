@@ -289,7 +289,7 @@ pub async fn erase_created(job: &Job, name: &str) -> Result<bool> {
     let request = v1::DeleteVolumeRequest {
         name: name.into(),
         // Only the task's own connection can be attached to a held volume.
-        force: volume.hold.map(|_| format!("task {} has ended", job.id())).unwrap_or_default(),
+        force: volume.hold.map(|_| format!("job {} has ended", job.id())).unwrap_or_default(),
         request_id: request_id(),
         with_snapshots: true,
         // A later attempt may follow a restore of the metadata, which has forgotten the volume's guests.

@@ -12,6 +12,8 @@ use std::collections::BTreeSet;
 
 /// The key in [`Manifest::properties`] of the cluster's name. [`Manifest::cluster`] is the cluster's ID.
 pub const CLUSTER_NAME: &str = "cluster_name";
+/// The key in [`Manifest::properties`] of the volume's ID in its cluster, which tells volumes of one name apart.
+pub const VOLUME_ID: &str = "volume_id";
 /// The key in [`Manifest::properties`] that is present if the volume was encrypted.
 pub const ENCRYPTED: &str = "encrypted";
 /// The key in [`Manifest::properties`] of the volume's settings and labels, in JSON.
@@ -94,6 +96,8 @@ pub fn entry(manifest: &Manifest, pinned: bool) -> CatalogEntry {
         uploaded_bytes: manifest.bytes_uploaded,
         encrypted: manifest.properties.contains_key(ENCRYPTED),
         pinned,
+        cluster_id: manifest.cluster.clone(),
+        volume_id: manifest.properties.get(VOLUME_ID).and_then(|id| id.parse().ok()).unwrap_or(0),
     }
 }
 
@@ -121,23 +125,14 @@ pub fn is_id(name: &str) -> bool {
     name.split_once('-').is_some_and(|(volume, random)| is_hex(volume, 6) && is_hex(random, 16))
 }
 
-/// Returns whether `name` is the backup's ID, its `VOLUME` or `VOLUME@SNAPSHOT`, or `.metadata` for a backup of any
-/// cluster's metadata.
-#[must_use]
-pub fn is_named(backup: &CatalogEntry, name: &str) -> bool {
-    [&backup.id, &backup.volume].iter().any(|own| *own == name)
-        || name.split_once('@') == Some((&backup.volume, &backup.snapshot))
-        || (name == METADATA_PREFIX && backup.volume.starts_with(METADATA_PREFIX))
-}
-
 async fn named(repository: &Repository, name: &str) -> Result<crate::Listing> {
     let volume = name.split('@').next().filter(|volume| *volume != METADATA_PREFIX);
     let mut listing = repository.list(volume).await?;
-    listing.backups.retain(|manifest| is_named(&entry(manifest, false), name));
+    listing.backups.retain(|manifest| entry(manifest, false).is_named(name));
     Ok(listing)
 }
 
-/// Returns the newest backup with this name, in the sense of [`is_named`].
+/// Returns the newest backup with this name, in the sense of [`CatalogEntry::is_named`].
 ///
 /// # Errors
 ///

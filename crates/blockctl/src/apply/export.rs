@@ -4,7 +4,7 @@
 //! as they are now. Those may have changed since the volume was created.
 
 use super::file::{File, Keep, Policy, Pool, Properties, SCHEMA, Text, Volume};
-use super::state::{DEFAULT_POOL, State, Values, VolumeState, inherited, location_of, pool_of};
+use super::state::{DEFAULT_POOL, State, Values, VolumeState, location_of, pool_of};
 use super::volumes::is_encrypting;
 use crate::output::drive_id;
 use api::v1;
@@ -126,7 +126,7 @@ fn properties(state: &State, old: &VolumeState, now_ms: u64) -> Properties {
         }
         _ => {}
     }
-    for key in inherited() {
+    for key in super::state::inherited() {
         old.own(key).into_iter().for_each(|value| properties.set(key, value));
     }
     properties

@@ -2,7 +2,7 @@
 
 use super::sections::{Cache, Lifecycle, Storage};
 use crate::error::{ErrorCode, Failure};
-use proto::text::{parse_duration, parse_size};
+use proto::text::parse_size;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_saphyr::{SnippetMode, Spanned, UserMessageFormatter};
 use std::borrow::Borrow;

@@ -164,7 +164,9 @@ async fn send(change: &Change, request: &Request) -> Result<Outcome> {
         Request::Class(request) => send!(request, set_class).and(None),
         Request::Project(request) => send!(request, set_project).and(None),
         Request::Set(request) => send!(request, set_volume).and(None),
-        Request::Records(request) => send!(request, commit_records).and(None),
+        Request::Tier(request) => send!(request, set_tier).and(None),
+        Request::Rule(request) => send!(request, set_lifecycle_rule).and(None),
+        Request::Cache(request) => send!(request, set_cache).and(None),
         Request::Attach(request) => send!(request, attach_policy).and(None),
     };
     if let Some(volume) = placed {

@@ -21,7 +21,9 @@ pub enum Request {
     Move(v1::MoveVolumeRequest),
     Grow(v1::ResizeVolumeRequest),
     Attach(v1::AttachPolicyRequest),
-    Records(v1::CommitRecordsRequest),
+    Tier(v1::SetTierRequest),
+    Rule(v1::SetLifecycleRuleRequest),
+    Cache(v1::SetCacheRequest),
 }
 
 /// The permission that a step needs from the user.

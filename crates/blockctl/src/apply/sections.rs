@@ -1,4 +1,4 @@
-//! The sections `storage`, `cache` and `lifecycle`, which describe records: their form, their steps and their export.
+//! The sections `storage`, `cache` and `lifecycle`: their form, their steps and their export.
 //!
 //! They also accept the settings that descriptions of other storage systems have. Each of those gets a note which
 //! says what takes its place.
@@ -8,15 +8,14 @@ use super::file::{File, Problem, Text};
 use super::plan::{Consent, Planner, Request, Step, transition};
 use super::state::State;
 use crate::commands::backup::access;
-use crate::commands::cache::generate_secret;
-use crate::commands::tiers::lifecycle::{describe, parse_age, parse_selector};
+use api::v1;
+
+use crate::commands::tiers::lifecycle::{parse_age, parse_selector};
 use crate::commands::tiers::parse_price;
-use crate::output::now_ms;
 use crate::values;
-use backup::cache::{SECRET_KEY, SETTINGS_KEY, Secret, Settings};
-use backup::tiers::{Action, Rule, Tier, TierConfig};
-use backup::{Record, RepositoryConfig, Stored};
-use client::records::Commit;
+use backup::Record;
+use backup::cache::Settings;
+use backup::tiers::{Action, Rule, Tier};
 use proto::text::format_duration;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -123,26 +122,6 @@ section!(RuleEntry {
     retention => "the trash has one period for all volumes; run `blockctl cluster config set trash=DURATION`",
 });
 
-#[derive(Serialize, Deserialize)]
-#[serde(transparent)]
-struct CacheRecord(Settings);
-
-impl Record for CacheRecord {
-    const PREFIX: &'static str = SETTINGS_KEY;
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(transparent)]
-struct SecretRecord(Secret);
-
-impl Record for SecretRecord {
-    const PREFIX: &'static str = SECRET_KEY;
-}
-
-/// The prefixes of the records that these sections are compared with.
-pub const PREFIXES: [&str; 5] =
-    [TierConfig::PREFIX, Rule::PREFIX, RepositoryConfig::PREFIX, SETTINGS_KEY, SECRET_KEY];
-
 /// Parses an optional scalar.
 fn parse<T, E: ToString>(
     text: Option<&Text>,
@@ -161,10 +140,7 @@ fn tiers(file: &File) -> impl Iterator<Item = (&Text, &TierEntry)> {
 /// Returns the location of a tier from its entry, or else from the cluster.
 fn location(tier: Tier, entry: &TierEntry, state: &State) -> Option<String> {
     let given = if tier == Tier::Cold { &entry.repository } else { &entry.pool };
-    given
-        .as_ref()
-        .map(Text::to_string)
-        .or_else(|| Some(state.records.value::<TierConfig>(tier.as_str())?.location))
+    given.as_ref().map(Text::to_string).or_else(|| Some(state.tiers.get(&tier)?.location.clone()))
 }
 
 /// Explains each setting of the file that has no effect.
@@ -200,27 +176,6 @@ pub fn notes(file: &File, state: &State) -> Vec<String> {
         }
     }
     notes
-}
-
-/// Returns the step that replaces the record `name`, which is `old` now.
-fn step<T: Record>(
-    kind: &'static str,
-    entry: &Text,
-    name: &str,
-    old: Option<&Stored<T>>,
-    commit: Commit,
-    details: Vec<String>,
-) -> Step {
-    let event = if kind == "cache" {
-        "CacheConfigured"
-    } else if kind == "tier" {
-        "LifecycleTierSet"
-    } else {
-        "LifecycleRuleSet"
-    };
-    let commit = commit.expect::<T>(name, old.map_or(0, |old| old.version));
-    let commit = commit.event(event, &format!("Set {kind} {entry}: {}", details.join(", ")));
-    Step { is_new: old.is_none(), ..Step::new(kind, entry, details, Request::Records(commit.request())) }
 }
 
 /// Describes the values that differ between two entries of the file.
@@ -260,16 +215,17 @@ pub fn plan(planner: &mut Planner<'_>, file: &File) -> Result<(), Problem> {
         if !names.insert(name) {
             return Err(name.invalid(format!("rule {name} is defined twice")));
         }
-        let (rule, old) = (entry.to_rule(name, enabled)?, planner.state.records.get::<Rule>(name));
-        if old.as_ref().is_none_or(|old| Rule { changed_ms: rule.changed_ms, ..old.value.clone() } != rule) {
+        let (rule, old) = (entry.to_rule(name, enabled)?, planner.state.rules.get(&**name));
+        if old != Some(&rule) {
             let consent = if rule.enabled && rule.action == Action::Delete {
                 Consent::Confirmation
             } else {
                 Consent::None
             };
-            let step =
-                step("rule", name, name, old.as_ref(), Commit::new().put(name, &rule), vec![describe(&rule)]);
-            planner.push(Step { consent, ..step }, false);
+            let request =
+                v1::SetLifecycleRuleRequest { rule: Some(rule.to_api(name)), request_id: Vec::new() };
+            let step = Step::new("rule", name, vec![rule.describe()], Request::Rule(request));
+            planner.push(Step { consent, is_new: old.is_none(), ..step }, false);
         }
     }
     Ok(())
@@ -282,7 +238,7 @@ fn plan_tier(planner: &mut Planner<'_>, name: &Text, tier: Tier, entry: &TierEnt
     } else if let Some(pool) = &entry.pool {
         planner.refer("pool", pool, pool.line)?;
     } else if let Some(unknown) =
-        entry.repository.as_ref().filter(|name| state.records.version::<RepositoryConfig>(name) == 0)
+        entry.repository.as_ref().filter(|name| !state.repositories.contains(&***name))
     {
         return Err(unknown
             .invalid(format!("repository {unknown} does not exist; `blockctl repository add` creates it")));
@@ -290,22 +246,19 @@ fn plan_tier(planner: &mut Planner<'_>, name: &Text, tier: Tier, entry: &TierEnt
     let max_bytes = entry.max_size.as_ref().map(Text::size).transpose()?.filter(|max| *max > 0);
     let cost_per_gb = parse(entry.cost_per_gb.as_ref(), parse_price)?.unwrap_or_default();
     let Some(location) = location(tier, entry, state) else { return Ok(()) };
-    let (config, old) =
-        (TierConfig { location, max_bytes, cost_per_gb }, state.records.get::<TierConfig>(tier.as_str()));
-    let details = differences(
-        old.as_ref().map(|old| TierEntry::of(tier, &old.value)).as_ref(),
-        &TierEntry::of(tier, &config),
-    );
+    let (new, old) =
+        (v1::Tier { location, max_bytes, cost_per_gb, ..Default::default() }, state.tiers.get(&tier));
+    let details = differences(old.map(|old| TierEntry::of(tier, old)).as_ref(), &TierEntry::of(tier, &new));
+    let request = v1::SetTierRequest {
+        tier: tier.to_api().into(),
+        location: Some(new.location),
+        max_bytes: max_bytes.or(Some(0)),
+        cost_per_gb: Some(cost_per_gb),
+        request_id: Vec::new(),
+    };
     if !details.is_empty() {
         planner.push(
-            step(
-                "tier",
-                name,
-                tier.as_str(),
-                old.as_ref(),
-                Commit::new().put(tier.as_str(), &config),
-                details,
-            ),
+            Step { is_new: old.is_none(), ..Step::new("tier", name, details, Request::Tier(request)) },
             false,
         );
     }
@@ -313,9 +266,7 @@ fn plan_tier(planner: &mut Planner<'_>, name: &Text, tier: Tier, entry: &TierEnt
 }
 
 fn plan_cache(planner: &mut Planner<'_>, cache: &Cache) -> Result<(), Problem> {
-    let records = &planner.state.records;
-    let stored = records.get::<CacheRecord>("");
-    let old = stored.as_ref().map(|stored| stored.value.0.clone()).unwrap_or_default();
+    let old = planner.state.cache.clone();
     let mut name = Text::new("settings");
     name.line = [&cache.size, &cache.max_entries, &cache.ttl, &cache.read_ahead]
         .into_iter()
@@ -345,15 +296,8 @@ fn plan_cache(planner: &mut Planner<'_>, cache: &Cache) -> Result<(), Problem> {
     };
     new.validate().map_err(|problem| name.invalid(format!("cache: {problem}")))?;
     let details = differences(Some(&Cache::of(&old)), &Cache::of(&new));
-    let mut commit = Commit::new();
-    if new.redis_hosts.is_empty() {
-        commit = commit.delete::<SecretRecord>("");
-    } else if records.version::<SecretRecord>("") == 0 {
-        let secret = generate_secret().map_err(|error| Problem::new(name.line, error))?;
-        commit = commit.expect::<SecretRecord>("", 0).put("", &SecretRecord(secret));
-    }
     if !details.is_empty() {
-        let step = step("cache", &name, "", stored.as_ref(), commit.put("", &CacheRecord(new)), details);
+        let step = Step::new("cache", &name, details, Request::Cache(new.to_api().into()));
         planner.push(Step { is_new: false, ..step }, false);
     }
     Ok(())
@@ -371,7 +315,7 @@ fn amount_text(bytes: u64) -> Text {
 }
 
 impl TierEntry {
-    fn of(tier: Tier, config: &TierConfig) -> TierEntry {
+    fn of(tier: Tier, config: &v1::Tier) -> TierEntry {
         let location = || Text::new(&config.location);
         TierEntry {
             pool: (tier != Tier::Cold).then(location),
@@ -419,13 +363,13 @@ impl RuleEntry {
             min_bytes: self.size.as_ref().map(Text::size).transpose()?,
             max_accesses_per_day: parse(self.accesses_per_day.as_ref(), str::parse::<f64>)?,
             action,
-            changed_ms: now_ms(),
+            changed_ms: 0,
         };
         rule.validate().map_err(|problem| name.invalid(format!("rule {name}: {problem}")))?;
         Ok(rule)
     }
 
-    fn of(Stored { name, value: rule, .. }: Stored<Rule>) -> RuleEntry {
+    fn of((name, rule): (String, Rule)) -> RuleEntry {
         let tier = if let Action::Move(tier) = rule.action { Some(Text::new(tier.as_str())) } else { None };
         RuleEntry {
             name: Some(Text::new(name)),
@@ -444,16 +388,14 @@ impl RuleEntry {
     }
 }
 
-/// Returns a file with the three sections, as far as the cluster has such records.
+/// Returns a file with the three sections, as far as the cluster has such settings.
 pub fn export(state: &State) -> File {
-    let entry = |tier: Tier| {
-        Some((Text::new(tier.as_str()), TierEntry::of(tier, &state.records.value(tier.as_str())?)))
-    };
+    let entry = |tier: Tier| Some((Text::new(tier.as_str()), TierEntry::of(tier, state.tiers.get(&tier)?)));
     let tiers = BTreeMap::from_iter(Tier::ALL.into_iter().filter_map(entry));
-    let rules = Vec::from_iter(state.records.all().into_iter().map(RuleEntry::of));
+    let rules = Vec::from_iter(state.rules.clone().into_iter().map(RuleEntry::of));
     File {
         storage: (!tiers.is_empty()).then(|| Storage { tiers: Some(tiers), ..Storage::default() }),
-        cache: state.records.value::<CacheRecord>("").map(|record| Cache::of(&record.0)),
+        cache: (state.cache != Settings::default()).then(|| Cache::of(&state.cache)),
         lifecycle: (!rules.is_empty()).then_some(Lifecycle { enabled: None, rules }),
         ..File::default()
     }
@@ -499,12 +441,31 @@ lifecycle:
             "write_coalescing direct_io restore_time cold type pool_size level pattern retention"
         );
 
-        let written = first.into_iter().flat_map(|step| match step.request {
-            Request::Records(request) => request.put,
-            other => panic!("{other:?}"),
-        });
-        state.records = written.map(|(key, value)| (key, value, 1)).collect();
-        assert_ne!(state.records.version::<SecretRecord>(""), 0);
+        for step in first {
+            match step.request {
+                Request::Tier(set) => {
+                    let tier = v1::Tier {
+                        location: set.location().into(),
+                        max_bytes: set.max_bytes,
+                        cost_per_gb: set.cost_per_gb(),
+                        ..Default::default()
+                    };
+                    state.tiers.insert(Tier::from_api(set.tier()).unwrap(), tier);
+                }
+                Request::Rule(set) => state
+                    .rules
+                    .extend(set.rule.map(|rule| (rule.name.clone(), Rule::from_api(&rule).unwrap()))),
+                Request::Cache(set) => {
+                    state.cache = Settings {
+                        max_bytes: set.max_bytes(),
+                        compress: set.compress(),
+                        redis_hosts: set.redis_hosts,
+                        ..Settings::default()
+                    }
+                }
+                other => panic!("{other:?}"),
+            }
+        }
         let exported = export(&state).to_yaml();
         assert!(
             steps(YAML, &state).unwrap().is_empty() && steps(&exported, &state).unwrap().is_empty(),

@@ -4,6 +4,8 @@ use super::file::File;
 use crate::commands::volume::fetch;
 use crate::error::{Failure, Result, exit};
 use api::v1;
+use backup::cache::Settings;
+use backup::tiers::{Rule, Tier};
 use client::control::{Control, Rpc};
 use std::collections::{BTreeMap, BTreeSet};
 use tenancy::properties::{Owner, Property};
@@ -28,8 +30,10 @@ pub struct State {
     pub presets: BTreeSet<String>,
     pub projects: BTreeMap<String, Values>,
     pub volumes: BTreeMap<String, VolumeState>,
-    /// The records of tiers, rules and caches.
-    pub records: backup::Records,
+    pub repositories: BTreeSet<String>,
+    pub tiers: BTreeMap<Tier, v1::Tier>,
+    pub rules: BTreeMap<String, Rule>,
+    pub cache: Settings,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -95,9 +99,9 @@ impl State {
         }
         if file.is_none_or(|file| file.storage.is_some() || file.cache.is_some() || file.lifecycle.is_some())
         {
-            match fetch_records(control).await {
+            match fetch_sections(control, &mut state).await {
                 Err(error) if file.is_none() && error.exit == exit::PERMISSION => {}
-                result => state.records = result?,
+                result => result?,
             }
         }
         let volumes = control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
@@ -115,13 +119,15 @@ impl State {
     }
 }
 
-async fn fetch_records(control: &Control) -> Result<backup::Records> {
-    let mut records = Vec::new();
-    for prefix in super::sections::PREFIXES {
-        let request = v1::ListRecordsRequest { prefix: prefix.into(), changed_since: None };
-        records.extend(control.call(request, Rpc::list_records).await?.records);
-    }
-    Ok(client::records::from_api(records))
+async fn fetch_sections(control: &Control, state: &mut State) -> Result<()> {
+    let repositories = control.call(v1::ListRequest {}, Rpc::list_repositories).await?.repositories;
+    state.repositories = repositories.into_iter().map(|repository| repository.name).collect();
+    let tiers = control.call(v1::ListRequest {}, Rpc::list_tiers).await?.tiers;
+    state.tiers = tiers.into_iter().filter_map(|tier| Some((Tier::from_api(tier.tier())?, tier))).collect();
+    let rules = control.call(v1::ListRequest {}, Rpc::list_lifecycle_rules).await?.rules;
+    state.rules = rules.iter().filter_map(|rule| Some((rule.name.clone(), Rule::from_api(rule)?))).collect();
+    state.cache = Settings::from_api(control.call(v1::ListRequest {}, Rpc::show_cache).await?);
+    Ok(())
 }
 
 async fn fetch_volume(control: &Control, name: &str) -> Result<VolumeState> {

@@ -59,7 +59,7 @@ fn cluster() -> State {
         presets: ["standard".into()].into(),
         projects: [("lab".into(), pairs("quota=1TiB class=standard"))].into(),
         volumes: [db, volume("lab/old", "", "grow_up_to=2GiB"), volume("kept", "temporary", "")].into(),
-        records: backup::Records::default(),
+        ..State::default()
     }
 }
 

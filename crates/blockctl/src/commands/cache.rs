@@ -1,13 +1,12 @@
 //! `blockctl cache`: the read caches of the nodes and of the backup daemons. See `docs/guides/cache.md`.
 
 use crate::change::Change;
+use crate::commands::job::{self};
 use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
+use crate::error::{Failure, Result};
 use crate::output::{Output, details, list, table};
 use crate::values;
 use api::v1;
-use backup::cache::{SECRET_KEY, SETTINGS_KEY, Secret, Settings};
-use backup::{DaemonStatus, Record, Records};
 use client::control::{Control, Rpc, request_id};
 use proto::text::{format_duration, format_size, parse_size};
 use serde_json::{Value, json};
@@ -82,93 +81,29 @@ impl Command {
     }
 }
 
-async fn list_records(control: &Control, prefix: &str) -> Result<Vec<v1::Record>> {
-    let request = v1::ListRecordsRequest { prefix: prefix.into(), changed_since: None };
-    Ok(control.call(request, Rpc::list_records).await?.records)
-}
-
-/// Returns the value of a record, and makes `commit` fail if the record changes before it.
-async fn read_for(
-    commit: &mut v1::CommitRecordsRequest,
-    control: &Control,
-    key: &str,
-) -> Result<Option<String>> {
-    let record = list_records(control, key).await?.into_iter().find(|record| record.key == key);
-    commit.expected.insert(key.into(), record.as_ref().map_or(0, |record| record.version));
-    Ok(record.map(|record| record.value))
-}
-
-fn new_commit(event_kind: &str, event: &str) -> v1::CommitRecordsRequest {
-    let (event_kind, event) = (event_kind.into(), event.into());
-    v1::CommitRecordsRequest { event_kind, event, request_id: request_id(), ..Default::default() }
-}
-
 async fn clear(change: &Change) -> Result<Output> {
-    let mut commit = new_commit("CacheCleared", "The read caches were cleared");
-    let mut settings =
-        Settings::from_record(read_for(&mut commit, change.control(), SETTINGS_KEY).await?.as_deref());
-    settings.clear();
-    commit.put.insert(SETTINGS_KEY.into(), settings.to_record());
-    change.send(commit, Rpc::commit_records).await?;
-    Ok(change
-        .report(Output::message("cache.clear/1", "The read caches will be empty in a few seconds".into())))
+    let request = v1::ActionRequest { request_id: request_id() };
+    job::finish(change, "cache.clear/1", change.send(request, Rpc::clear_cache).await?).await
 }
 
 impl Set {
-    /// Returns `old` with the changes that the arguments request.
-    fn apply(&self, old: Settings) -> Result<Settings> {
-        let new = Settings {
-            max_bytes: self.size.unwrap_or(old.max_bytes),
-            max_entries: self.max_entries.unwrap_or(old.max_entries),
-            ttl_ms: self.ttl.map_or(old.ttl_ms, values::millis),
-            compress: self.compression.map_or(old.compress, |compression| compression == Compression::Lz4),
-            read_ahead_bytes: self.read_ahead.unwrap_or(old.read_ahead_bytes),
-            redis_hosts: if self.no_redis || !self.redis.is_empty() {
-                self.redis.clone()
-            } else {
-                old.redis_hosts
-            },
-            generation: old.generation,
-        };
-        let invalid = |cause: String| {
-            Failure::new(ErrorCode::INVALID_CACHE_SETTINGS, "The settings of the read cache are not valid")
-                .cause(cause)
-                .fix("`blockctl cache set --help` describes the settings")
-        };
-        new.validate().map_err(invalid)?;
-        if self.redis_password_file.is_some() && new.redis_hosts.is_empty() {
-            return Err(invalid("there is a password but no Redis server".into()));
-        }
-        Ok(new)
-    }
-
     async fn run(self, change: &Change) -> Result<Output> {
-        let password = self.redis_password_file.as_deref().map(read_password).transpose()?;
-        let mut commit = new_commit("CacheConfigured", "The settings of the read caches were changed");
-        let old = read_for(&mut commit, change.control(), SETTINGS_KEY).await?;
-        let settings = self.apply(Settings::from_record(old.as_deref()))?;
-        commit.put.insert(SETTINGS_KEY.into(), settings.to_record());
-        let secret = read_for(&mut commit, change.control(), SECRET_KEY).await?;
-        if settings.redis_hosts.is_empty() {
-            commit.delete.extend(secret.map(|_| SECRET_KEY.into()));
-        } else {
-            let mut secret = Secret::from_record(secret.as_deref()).map_or_else(generate_secret, Ok)?;
-            secret.redis_password = password.unwrap_or(secret.redis_password);
-            commit.put.insert(SECRET_KEY.into(), secret.to_record());
-        }
-        change.send(commit, Rpc::commit_records).await?;
-        let text = format!("Changed the settings of the read caches\n{}", settings_text(&settings));
-        Ok(change.report(Output::new("cache.set/1", settings_json(&settings), text)))
+        let request = v1::SetCacheRequest {
+            max_bytes: self.size,
+            max_entries: self.max_entries,
+            ttl_ms: self.ttl.map(values::millis),
+            compress: self.compression.map(|compression| compression == Compression::Lz4),
+            read_ahead_bytes: self.read_ahead,
+            redis_hosts: self.redis,
+            redis_password: self.redis_password_file.as_deref().map(read_password).transpose()?,
+            no_redis: self.no_redis,
+            request_id: request_id(),
+        };
+        let Some(accepted) = change.send(request, Rpc::set_cache).await? else { return Ok(change.preview()) };
+        let settings = change.control().call(v1::ListRequest {}, Rpc::show_cache).await?;
+        let text = format!("{}\n{}", accepted.message, settings_text(&settings));
+        Ok(Output::new("cache.set/2", schema::json::of(&settings), text))
     }
-}
-
-pub fn generate_secret() -> Result<Secret> {
-    let mut key = [0; 32];
-    let failed = |error: getrandom::Error| {
-        Failure::io("the random number generator", &std::io::Error::other(error.to_string()))
-    };
-    getrandom::fill(&mut key).map_err(failed)?;
-    Ok(Secret::new(key))
 }
 
 fn read_password(file: &Path) -> Result<String> {
@@ -182,28 +117,16 @@ fn read_password(file: &Path) -> Result<String> {
     Ok(text.lines().next().unwrap_or_default().into())
 }
 
-fn compression(settings: &Settings) -> &'static str {
-    if settings.compress { "lz4" } else { "none" }
-}
-
-fn settings_text(settings: &Settings) -> String {
+fn settings_text(settings: &v1::CacheConfig) -> String {
     let size_or_off = |bytes| if bytes == 0 { "off".into() } else { format_size(bytes) };
     details(&[
         ("Size", size_or_off(settings.max_bytes)),
         ("Max entries", settings.max_entries.to_string()),
         ("TTL", format_duration(Duration::from_millis(settings.ttl_ms))),
-        ("Compression", compression(settings).into()),
+        ("Compression", if settings.compress { "lz4" } else { "none" }.into()),
         ("Read-ahead", size_or_off(settings.read_ahead_bytes)),
         ("Redis", if settings.redis_hosts.is_empty() { "off".into() } else { list(&settings.redis_hosts) }),
     ])
-}
-
-fn settings_json(settings: &Settings) -> Value {
-    json!({
-        "size_bytes": settings.max_bytes, "max_entries": settings.max_entries, "ttl_ms": settings.ttl_ms,
-        "compression": compression(settings), "read_ahead_bytes": settings.read_ahead_bytes,
-        "redis": settings.redis_hosts,
-    })
 }
 
 /// One cache. `stats` is `None` if its node is not reporting.
@@ -227,51 +150,23 @@ impl Cache {
     }
 
     fn to_json(&self) -> Value {
-        let stats = self.stats.map(|stats| {
-            json!({
-                "used_bytes": stats.bytes, "entries": stats.entries, "hit_bytes": stats.hit_bytes,
-                "fetched_bytes": stats.fetched_bytes, "evictions": stats.evictions,
-                "redis_hit_bytes": stats.redis_hit_bytes, "redis_errors": stats.redis_errors,
-            })
-        });
-        json!({"node": self.node, "kind": self.kind, "stats": stats})
+        json!({"node": self.node, "kind": self.kind, "stats": self.stats.as_ref().map(schema::json::of)})
     }
 }
 
 /// Returns the caches of the backup daemons that are running and have used theirs.
 async fn daemon_caches(control: &Control) -> Result<Vec<Cache>> {
-    let records = list_records(control, DaemonStatus::PREFIX).await?.into_iter();
-    let records: Records = records.map(|record| (record.key, record.value, record.version)).collect();
-    let daemons = records.all::<DaemonStatus>().into_iter();
-    let active = daemons.filter(|daemon| !daemon.value.stopped && daemon.value.cache != Default::default());
-    let caches = active.map(|daemon| {
-        let backup::ChunkCacheStats {
-            bytes,
-            entries,
-            hit_bytes,
-            fetched_bytes,
-            redis_hit_bytes,
-            redis_errors,
-            evictions,
-        } = daemon.value.cache;
-        let stats = v1::CacheStats {
-            bytes,
-            entries,
-            hit_bytes,
-            fetched_bytes,
-            redis_hit_bytes,
-            redis_errors,
-            evictions,
-        };
-        Cache { node: daemon.name, kind: "backups", stats: Some(stats) }
-    });
-    Ok(caches.collect())
+    let daemons = control
+        .call(v1::ListRequest {}, Rpc::list_backup_daemons)
+        .await?
+        .daemons
+        .into_iter()
+        .filter(|daemon| daemon.cache.is_some());
+    Ok(daemons.map(|daemon| Cache { node: daemon.node, kind: "backups", stats: daemon.cache }).collect())
 }
 
 async fn stats(control: &Control) -> Result<Output> {
-    let record =
-        list_records(control, SETTINGS_KEY).await?.into_iter().find(|record| record.key == SETTINGS_KEY);
-    let settings = Settings::from_record(record.as_ref().map(|record| record.value.as_str()));
+    let settings = control.call(v1::ListRequest {}, Rpc::show_cache).await?;
     let nodes = control.call(v1::SampleRequest {}, Rpc::sample).await?.nodes.into_iter();
     let of_node = |sample: v1::NodeSample| {
         Some(Cache { node: sample.node?.name, kind: "snapshots", stats: sample.cache })
@@ -280,6 +175,6 @@ async fn stats(control: &Control) -> Result<Output> {
     let header =
         ["NODE", "CACHE", "USED", "ENTRIES", "HITS", "FETCHED", "EVICTIONS", "FROM REDIS", "REDIS ERRORS"];
     let text = format!("{}\n\n{}", settings_text(&settings), table(&header, caches.iter().map(Cache::row)));
-    let json = json!({"settings": settings_json(&settings), "caches": Value::from_iter(caches.iter().map(Cache::to_json))});
-    Ok(Output::new("cache.stats/1", json, text))
+    let json = json!({"settings": schema::json::of(&settings), "caches": Value::from_iter(caches.iter().map(Cache::to_json))});
+    Ok(Output::new("cache.stats/2", json, text))
 }

@@ -1,21 +1,19 @@
 //! `blockctl job`, and the parts that the commands that start a job share.
 //!
-//! Jobs run in the cluster. Interrupting `blockctl`, or letting it time out, does not stop them. metad's own jobs
-//! have IDs like `j3`, and the tasks of the backup daemons have IDs like `t3`.
+//! Jobs run in the cluster. Interrupting `blockctl`, or letting it time out, does not stop them.
 
-use super::backup::tasks;
+use crate::change::Change;
 use crate::context::Context;
 use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, ago, approximate_duration, table, text_if};
 use crate::progress::Progress;
 use crate::{values, watch};
 use api::v1;
-use backup::TaskId;
 use client::control::{Control, Rpc, RpcResult, request_id};
 use client::follow::Follower;
 use proto::text::{format_duration, format_size};
 use schema::json;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::time::{Duration, Instant};
 
 #[derive(clap::Subcommand, Debug)]
@@ -62,13 +60,7 @@ impl Command {
                 watch::follow(context, watch, Rpc::watch_jobs, Rpc::list_jobs, v1::ListJobsRequest {}, list)
                     .await
             }
-            Command::Show { job } if let Some(id) = TaskId::parse(&job) => {
-                tasks::show(&context.control()?, id).await
-            }
-            Command::Wait { job, timeout } if let Some(id) = TaskId::parse(&job) => {
-                tasks::wait(&context.control()?, id, timeout).await
-            }
-            Command::Cancel { job } if let Some(id) = TaskId::parse(&job) => tasks::cancel(context, id).await,
+
             Command::Show { job } => {
                 let job = context
                     .control()?
@@ -129,16 +121,120 @@ pub fn started(schema: &str, job: &v1::Job) -> Output {
     Output::new(schema, json::of(job), text)
 }
 
-/// Follows job `id` until it ends, and reports its progress meanwhile.
+/// The option of the commands that wait for their jobs by default.
+#[derive(clap::Args, Clone, Copy, Debug, Default)]
+pub struct Waiting {
+    /// Return at once, and leave the work to a job.
+    #[arg(long)]
+    pub no_wait: bool,
+}
+
+impl Waiting {
+    /// Waits for the jobs that a request has started, and returns their joined results. `accepted` is `None` in a dry run.
+    /// Fails with the first error after all jobs have ended.
+    pub async fn finish(
+        self,
+        change: &Change,
+        schema: &str,
+        accepted: Option<v1::Accepted>,
+    ) -> Result<Output> {
+        let Some(accepted) = accepted else { return Ok(change.preview()) };
+        let names = Vec::from_iter(accepted.jobs.iter().map(|id| format!("j{id}")));
+        let started = |text: String| Ok(Output::new("job.started/1", json::of(&accepted), text));
+        match &names[..] {
+            [name] if self.no_wait => {
+                return started(format!("Started job {name}\nTo follow it, run: blockctl job wait {name}"));
+            }
+            [_, ..] if self.no_wait => {
+                return started(format!(
+                    "Started the jobs {}\nTo follow them, run: blockctl job list --watch",
+                    names.join(", ")
+                ));
+            }
+            _ => {}
+        }
+        let mut output = Output::new(schema, json::of(&accepted), &accepted.message);
+        let (mut failed, mut first_error) = (Vec::new(), None);
+        for (id, name) in accepted.jobs.iter().zip(&names) {
+            match succeed(change.control(), *id).await {
+                Ok(job) => add_result(&mut output, &job),
+                Err(error) => {
+                    failed.push(name.as_str());
+                    first_error.get_or_insert(error);
+                }
+            }
+        }
+        let which =
+            text_if(names.len() > 1, format!("of {} jobs, these failed: {}", names.len(), failed.join(", ")));
+        first_error.map_or(Ok(output), |error| Err(error.cause(which)))
+    }
+}
+
+/// Like [`Waiting::finish`], for a command without `--no-wait`.
+pub async fn finish(change: &Change, schema: &str, accepted: Option<v1::Accepted>) -> Result<Output> {
+    Waiting::default().finish(change, schema, accepted).await
+}
+
+/// Adds a job's message to the text and its result to the JSON. Lists with the same key are concatenated.
+fn add_result(output: &mut Output, job: &v1::Job) {
+    output.text += &text_if(!output.text.is_empty(), "\n");
+    output.text += &if job.message.is_empty() { summary(job) } else { job.message.clone() };
+    let Value::Object(result) = job.result_json() else { return };
+    for (key, value) in result {
+        match (output.json.entry(key).or_insert(Value::Null), value) {
+            (Value::Array(all), Value::Array(more)) => all.extend(more),
+            (old, new) => *old = new,
+        }
+    }
+}
+
+/// Says that a job continues if the wait for it is interrupted.
+struct Reminder(Option<u64>);
+
+impl Drop for Reminder {
+    fn drop(&mut self) {
+        if let Some(id) = self.0 {
+            eprintln!("Job j{id} continues. To stop it, run: blockctl job cancel j{id}");
+        }
+    }
+}
+
+/// Waits for a job, and returns it if it succeeds. Otherwise returns its error.
+pub async fn succeed(control: &Control, id: u64) -> Result<v1::Job> {
+    let mut reminder = Reminder(Some(id));
+    let job = follow(control, id, Duration::MAX).await;
+    reminder.0 = None;
+    let job = job.map_err(|error| error.cause(format!("job j{id} may still be running")))?;
+    match (job.state(), job.failure.clone()) {
+        (v1::JobState::Done, _) => Ok(job),
+        (_, Some(failure)) => Err(failure.into()),
+        (_, None) => Err(Failure::new(ErrorCode::TASK_INTERRUPTED, summary(&job)).fix("blockctl events")),
+    }
+}
+
+/// Waits for a job, and returns the output of `job wait`.
 pub async fn wait(control: &Control, id: u64, timeout: Duration) -> Result<Output> {
+    let job = follow(control, id, timeout).await?;
+    // A verification is done even if it has found damage.
+    let is_damaged = job.kind() == v1::JobKind::Verify
+        && serde_json::from_str(&job.result)
+            .is_ok_and(|found: repository::cluster::Verification| !found.is_ok());
+    Ok(Output::new("job.wait/2", json::of(&job), summary(&job))
+        .fail_unless(job.state() == v1::JobState::Done && !is_damaged))
+}
+
+/// Follows job `id` until it ends, and reports its progress meanwhile.
+async fn follow(control: &Control, id: u64, timeout: Duration) -> Result<v1::Job> {
+    // The job outlives an election, so the wait should too.
+    let control =
+        &control.with_timeout(timeout.clamp(client::control::DEFAULT_TIMEOUT, Duration::from_secs(60)));
     let start = Instant::now();
     let mut progress = Progress::new();
     let mut follower = Follower::default();
     loop {
         let job = follower.next(control, v1::ShowJobRequest { id }, Rpc::watch_job, Rpc::show_job).await?;
         if job.has_ended() {
-            return Ok(Output::new("job.wait/2", json::of(&job), summary(&job))
-                .fail_unless(job.state() == v1::JobState::Done));
+            return Ok(job);
         }
         progress.report(job.done, job.total, || summary(&job));
         if start.elapsed() >= timeout {
@@ -151,11 +247,11 @@ pub async fn wait(control: &Control, id: u64, timeout: Duration) -> Result<Outpu
 }
 
 /// Parses `j3` or `3`.
-fn parse_id(text: &str) -> Result<u64> {
+pub fn parse_id(text: &str) -> Result<u64> {
     text.strip_prefix('j').unwrap_or(text).parse().map_err(|_| {
         let message = format!("\"{text}\" is not a job ID");
         Failure::new(ErrorCode::INVALID_JOB_ID, message)
-            .cause("job IDs look like j3 or t3")
+            .cause("job IDs look like j3")
             .fix("blockctl job list")
     })
 }
@@ -170,13 +266,16 @@ fn progress_text(job: &v1::Job) -> String {
 fn summary(job: &v1::Job) -> String {
     let progress = text_if(job.total > 0, format!(", {}", progress_text(job)));
     let reason = text_if(!job.problem.is_empty(), format!("; {}", job.problem));
-    format!("Job j{} ({} {}): {}{progress}{reason}", job.id, job.kind(), job.target, job.state())
+    let node =
+        text_if(!job.node.is_empty() && job.state() != v1::JobState::Queued, format!(" on {}", job.node));
+    let is_current = matches!(job.state(), v1::JobState::Running | v1::JobState::Done);
+    let step = text_if(is_current && !job.message.is_empty(), format!("; {}", job.message));
+    format!("Job j{} ({} {}): {}{node}{progress}{step}{reason}", job.id, job.kind(), job.target, job.state())
 }
 
-async fn list(control: &Control, v1::Jobs { jobs }: v1::Jobs) -> Result<Output> {
-    let (task_json, task_rows): (Vec<_>, Vec<_>) = tasks::rows(control).await?.into_iter().unzip();
-    let json = json!({"jobs": Value::from_iter(jobs.iter().map(json::of).chain(task_json))});
-    let rows = jobs.into_iter().map(|job| {
+async fn list(_: &Control, jobs: v1::Jobs) -> Result<Output> {
+    let json = json::of(&jobs);
+    let rows = jobs.jobs.into_iter().map(|job| {
         let progress = progress_text(&job);
         [
             format!("j{}", job.id),
@@ -188,7 +287,6 @@ async fn list(control: &Control, v1::Jobs { jobs }: v1::Jobs) -> Result<Output> 
             job.problem,
         ]
     });
-    let text =
-        table(&["JOB", "KIND", "TARGET", "STATE", "PROGRESS", "STARTED", "REASON"], rows.chain(task_rows));
+    let text = table(&["JOB", "KIND", "TARGET", "STATE", "PROGRESS", "STARTED", "REASON"], rows);
     Ok(Output::new("job.list/2", json, text))
 }

@@ -1,28 +1,17 @@
-//! The methods for backups, and for the tasks of the backup daemons. See `docs/guides/backups.md`.
+//! The methods for backups, and for listing and cancelling jobs. See `docs/guides/backups.md`.
 
-use super::{Cluster, Error, Result, Volume};
-use crate::records::{self, Commit, refusal};
+use super::{Cluster, Error, JobId, Result, Volume};
+use crate::control::{Rpc, request_id};
 use crate::v1;
-use backup::tiers::Standby;
-use backup::{
-    BackupWork, Catalog, CatalogEntry, DrillResult, DrillWork, Policy, PolicyStatus, Record,
-    RepositoryConfig, RestoreWork, Stored, Task, TaskId, TaskState, Work, volume_record_name,
-};
-use proto::error::{ErrorCode, Failure};
+use backup::{CatalogEntry, DrillResult};
 use serde::de::DeserializeOwned;
-use std::collections::BTreeMap;
 
-/// How long the command of a drill may run.
-const DRILL_TIMEOUT_MS: u64 = 3_600_000;
-
-/// Returns the part of a task's result at this JSON pointer.
-fn result_of<T: DeserializeOwned>(task: &Task, pointer: &str) -> Result<T> {
-    let value = task.result.pointer(pointer).and_then(|value| T::deserialize(value).ok());
-    value.ok_or(Error::UnreadableResult(task.id))
-}
-
-pub(super) fn by_name<T>(records: Vec<Stored<T>>) -> BTreeMap<String, T> {
-    records.into_iter().map(|record| (record.name, record.value)).collect()
+/// Returns the part of a job's result at this JSON pointer.
+fn result_of<T: DeserializeOwned>(job: &v1::Job, pointer: &str) -> Result<T> {
+    job.result_json()
+        .pointer(pointer)
+        .and_then(|value| T::deserialize(value).ok())
+        .ok_or(Error::UnreadableResult(JobId(job.id)))
 }
 
 impl Cluster {
@@ -31,8 +20,8 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails only for the reasons that [all methods](Cluster#errors) share.
-    pub async fn list_repositories(&self) -> Result<BTreeMap<String, RepositoryConfig>> {
-        Ok(by_name(records::list(&self.control).await?))
+    pub async fn list_repositories(&self) -> Result<Vec<v1::Repository>> {
+        Ok(self.control.call(v1::ListRequest {}, Rpc::list_repositories).await?.repositories)
     }
 
     /// Backs up a volume, or a snapshot given as `VOLUME@SNAPSHOT`, and waits for the end. The backup never expires.
@@ -47,18 +36,16 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Fails if the volume is not found, and like [`Cluster::run_task`].
-    pub async fn create_backup(&self, repository: &str, volume: &str) -> Result<CatalogEntry> {
-        let (volume, snapshot) =
-            volume.split_once('@').map_or((volume, None), |(volume, name)| (volume, Some(name.into())));
-        self.volume(volume).await?;
-        let work = BackupWork {
-            repository: repository.into(),
+    /// Fails if the volume is not found, and like [`Cluster::wait_for_job`].
+    pub async fn create_backup(&self, repository: &str, volume: &str) -> Result<v1::VolumeBackup> {
+        let request = v1::StartBackupRequest {
+            repository: Some(repository.into()),
             volumes: vec![volume.into()],
-            snapshot,
+            request_id: request_id(),
             ..Default::default()
         };
-        result_of(&self.run_task(Work::Backup(work)).await?, "/backups/0")
+        let job = self.finish(self.control.call(request, Rpc::start_backup).await?).await?;
+        Ok(result_of::<CatalogEntry>(&job, "/backups/0")?.to_api(&[]))
     }
 
     /// Lists the newest 400 backups of a volume, oldest first. The volume need not exist any more.
@@ -66,13 +53,10 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the repository is not found.
-    pub async fn list_backups(&self, repository: &str, volume: &str) -> Result<Vec<CatalogEntry>> {
-        records::repository(
-            &records::read(&self.control, &RepositoryConfig::key(repository)).await?,
-            repository,
-        )?;
-        let catalog = records::get::<Catalog>(&self.control, &volume_record_name(repository, volume)).await?;
-        Ok(catalog.map(|catalog| catalog.value.backups).unwrap_or_default())
+    pub async fn list_backups(&self, repository: &str, volume: &str) -> Result<Vec<v1::VolumeBackup>> {
+        let request =
+            v1::ListBackupsRequest { repository: Some(repository.into()), name: Some(volume.into()) };
+        Ok(self.control.call(request, Rpc::list_backups).await?.backups)
     }
 
     /// Restores a backup into a new volume, and waits until that can be attached. `backup` is an ID, or the name of a
@@ -82,12 +66,19 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Fails if the backup is not found or is damaged, if the name is taken, and like [`Cluster::run_task`].
+    /// Fails if the backup is not found or is damaged, if the name is taken, and like [`Cluster::wait_for_job`].
     pub async fn restore_backup(&self, repository: &str, backup: &str, volume: Volume) -> Result<v1::Volume> {
         let Volume { name, size, properties, labels } = volume;
-        let (repository, backup) = (repository.into(), backup.into());
-        let work = RestoreWork { repository, backup, volume: name.clone(), size, properties, bwlimit: None };
-        self.run_task(Work::Restore(work)).await?;
+        let request = v1::StartRestoreRequest {
+            repository: Some(repository.into()),
+            backup: backup.into(),
+            name: name.clone(),
+            size,
+            properties,
+            request_id: request_id(),
+            ..Default::default()
+        };
+        self.finish(self.control.call(request, Rpc::start_restore).await?).await?;
         if labels.is_empty() {
             return self.volume(&name).await;
         }
@@ -99,47 +90,47 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Fails if the drill does, and like [`Cluster::run_task`].
+    /// Fails if the drill does, and like [`Cluster::wait_for_job`].
     pub async fn drill_backup(
         &self,
         repository: &str,
         backup: &str,
         command: Option<&str>,
-    ) -> Result<DrillResult> {
-        let (repository, backup, command) = (repository.into(), backup.into(), command.map(String::from));
-        let work = DrillWork { repository, backup, command, timeout_ms: DRILL_TIMEOUT_MS, bwlimit: None };
-        result_of(&self.run_task(Work::Drill(work)).await?, "")
+    ) -> Result<v1::Drill> {
+        let request = v1::StartDrillRequest {
+            repository: Some(repository.into()),
+            backup: backup.into(),
+            command: command.map(String::from),
+            request_id: request_id(),
+            ..Default::default()
+        };
+        let job = self.finish(self.control.call(request, Rpc::start_drill).await?).await?;
+        Ok(result_of::<DrillResult>(&job, "")?.to_api())
     }
 
     /// Deletes the backup with this ID. The repository's daily upkeep frees the space.
     ///
     /// # Errors
     ///
-    /// Fails if the backup is not found, if a standby or a cold volume needs it, and like [`Cluster::run_task`].
+    /// Fails if the backup is not found, if a standby or a cold volume needs it, and like [`Cluster::wait_for_job`].
     pub async fn delete_backup(&self, repository: &str, id: &str) -> Result<()> {
-        self.run_task(Work::Delete { repository: repository.into(), backups: vec![id.into()] })
-            .await
-            .map(drop)
+        let request = v1::DeleteBackupsRequest {
+            repository: Some(repository.into()),
+            backups: vec![id.into()],
+            request_id: request_id(),
+        };
+        self.finish(self.control.call(request, Rpc::delete_backups).await?).await.map(drop)
     }
 
-    /// Creates or replaces a backup policy. Its `created_ms` is set to the current time, and its retention also
-    /// applies to the backups of the policy that it replaces.
+    /// Creates or replaces a backup policy. Its retention also applies to the backups of the policy that it replaces.
     ///
     /// # Errors
     ///
     /// Fails if the repository is not found, or if the name, a hook's name or the selector is invalid.
-    pub async fn set_backup_policy(&self, name: &str, policy: Policy) -> Result<()> {
-        policy.selector.as_deref().map(str::parse::<crate::selector::Selector>).transpose()?;
-        let hooks = policy.hooks.iter().flat_map(|hooks| [&hooks.freeze, &hooks.thaw]);
-        let hooks = hooks.chain(policy.drills.iter().map(|drills| &drills.command)).flatten();
-        hooks.map(String::as_str).chain([name]).try_for_each(check_name)?;
-        let known = records::read(&self.control, RepositoryConfig::PREFIX).await?;
-        let repository = records::repository(&known, &policy.repository)?;
-        let commit = Commit::new()
-            .expect::<RepositoryConfig>(&repository.name, repository.version)
-            .put(name, &Policy { created_ms: records::now_ms(), ..policy })
-            .event("BackupPolicyCreated", &format!("Set backup policy {name}"));
-        Ok(commit.send(&self.control).await.map(drop)?)
+    pub async fn set_backup_policy(&self, policy: v1::BackupPolicySpec) -> Result<()> {
+        let request =
+            v1::SetBackupPolicyRequest { spec: Some(policy), replace: true, request_id: request_id() };
+        Ok(self.control.call(request, Rpc::set_backup_policy).await.map(drop)?)
     }
 
     /// Returns the backup policies by name.
@@ -147,8 +138,8 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails only for the reasons that [all methods](Cluster#errors) share.
-    pub async fn list_backup_policies(&self) -> Result<BTreeMap<String, Policy>> {
-        Ok(by_name(records::list(&self.control).await?))
+    pub async fn list_backup_policies(&self) -> Result<Vec<v1::BackupPolicy>> {
+        Ok(self.control.call(v1::ListRequest {}, Rpc::list_backup_policies).await?.policies)
     }
 
     /// Deletes a backup policy. Its backups and snapshots are kept, and no longer expire.
@@ -157,84 +148,41 @@ impl Cluster {
     ///
     /// Fails if the policy is not found.
     pub async fn delete_backup_policy(&self, name: &str) -> Result<()> {
-        if records::get::<Policy>(&self.control, name).await?.is_none() {
-            let message = format!("backup policy {name} does not exist");
-            return Err(
-                refusal(ErrorCode::UNKNOWN_BACKUP_POLICY, message, "blockctl backup policy list").into()
-            );
-        }
-        let commit = Commit::new().delete::<Policy>(name).delete::<PolicyStatus>(name);
-        let commit = commit.event("BackupPolicyDeleted", &format!("Deleted backup policy {name}"));
-        Ok(commit.send(&self.control).await.map(drop)?)
+        let request = v1::NameRequest { name: name.into(), request_id: request_id() };
+        Ok(self.control.call(request, Rpc::delete_backup_policy).await.map(drop)?)
     }
 
-    /// Returns the standbys by name. [`Standby::lag_ms`] gives the age of their data.
+    /// Returns the standbys by name. `lag_ms` gives the age of their data.
     ///
     /// # Errors
     ///
     /// Fails only for the reasons that [all methods](Cluster#errors) share.
-    pub async fn list_standbys(&self) -> Result<BTreeMap<String, Standby>> {
-        Ok(by_name(records::list(&self.control).await?))
+    pub async fn list_standbys(&self) -> Result<Vec<v1::Standby>> {
+        Ok(self.control.call(v1::ListRequest {}, Rpc::list_standbys).await?.standbys)
     }
 
-    /// Queues any work for the backup daemons, such as a verification or the backup of a group, and returns at once.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the work's repository is not found, or if no node has started a backup daemon.
-    pub async fn start_task(&self, work: Work) -> Result<TaskId> {
-        records::check_runnable(&records::read(&self.control, backup::WATCHED).await?, &work)?;
-        Ok(records::submit(&self.control, work).await?)
+    /// Waits for the job that a call has started. Returns an empty job if the call needed none.
+    pub(super) async fn finish(&self, accepted: v1::Accepted) -> Result<v1::Job> {
+        let Some(job) = accepted.jobs.first() else { return Ok(v1::Job::default()) };
+        self.wait_for_job(JobId(*job)).await
     }
 
-    /// Waits for the end of a task, without a time limit. Dropping the future does not cancel the task.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::TaskFailed`] if the task fails, is cancelled, or has been forgotten.
-    pub async fn wait_for_task(&self, id: TaskId) -> Result<Task> {
-        let failure = match records::follow(&self.control, id, |_| true).await? {
-            Some(task) if task.state == TaskState::Done => return Ok(task),
-            Some(Task { state: TaskState::Failed, failure: Some(failure), .. }) => failure,
-            Some(_) => Failure::new(ErrorCode::TASK_INTERRUPTED, "it was cancelled"),
-            None => Failure::new(ErrorCode::UNKNOWN_TASK, "it does not exist"),
-        };
-        Err(Error::TaskFailed { task: id, detail: Box::new(failure.into()) })
-    }
-
-    /// Starts a task and waits for its end.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`Cluster::start_task`] and [`Cluster::wait_for_task`].
-    pub async fn run_task(&self, work: Work) -> Result<Task> {
-        self.wait_for_task(self.start_task(work).await?).await
-    }
-
-    /// Lists the tasks that have not ended, and the recent ones that have, with their progress. The oldest is first.
+    /// Lists the jobs that have not ended, and the recent ones that have, with their progress. The oldest is first.
     ///
     /// # Errors
     ///
     /// Fails only for the reasons that [all methods](Cluster#errors) share.
-    pub async fn list_tasks(&self) -> Result<Vec<Task>> {
-        Ok(by_name(records::list(&self.control).await?).into_values().collect())
+    pub async fn list_jobs(&self) -> Result<Vec<v1::Job>> {
+        Ok(self.control.call(v1::ListJobsRequest {}, Rpc::list_jobs).await?.jobs)
     }
 
-    /// Asks a task to stop. Returns false if it does not exist or has already ended.
+    /// Asks a job to stop.
     ///
     /// # Errors
     ///
-    /// Fails only for the reasons that [all methods](Cluster#errors) share.
-    pub async fn cancel_task(&self, id: TaskId) -> Result<bool> {
-        Ok(records::cancel(&self.control, id).await?)
+    /// Fails if the job is not found or has already ended.
+    pub async fn cancel_job(&self, job: JobId) -> Result<()> {
+        let request = v1::CancelJobRequest { id: job.0, request_id: request_id() };
+        Ok(self.control.call(request, Rpc::cancel_job).await.map(drop)?)
     }
-}
-
-pub(super) fn check_name(name: &str) -> Result<()> {
-    if backup::is_valid_name(name) {
-        return Ok(());
-    }
-    Err(Error::InvalidArgument(format!(
-        "{name:?} is not a name of at most 64 letters, digits, '-', '_' or '.'"
-    )))
 }

@@ -4,7 +4,6 @@ use super::JobId;
 use crate::control::ControlError;
 use crate::selector::InvalidSelector;
 use crate::v1::ErrorDetail;
-use backup::TaskId;
 use proto::exit;
 
 /// The result of a method of [`Cluster`](super::Cluster).
@@ -33,30 +32,23 @@ pub enum Error {
         job: JobId,
         /// Its final state, and the problem if there was one.
         reason: String,
+        /// The code, the cause and the remedy, if a backup daemon has reported them.
+        detail: Option<Box<ErrorDetail>>,
     },
-    /// A task of the backup daemons ended without completing its work.
-    #[error("job {task} did not complete: {}", detail.message)]
-    TaskFailed {
-        /// The task.
-        task: TaskId,
-        /// The code, the cause and the remedy.
-        detail: Box<ErrorDetail>,
-    },
-    /// The task has succeeded, but a backup daemon of another release has run it.
-    #[error("job {0} is done, but this client cannot read its result; `blockctl job show {0}` displays it")]
-    UnreadableResult(TaskId),
-    /// A setting is invalid. Nothing was changed.
-    #[error("{0}")]
-    InvalidArgument(String),
+    /// The job has succeeded, but a backup daemon of another release has run it.
+    #[error("job j{id} is done, but this client cannot read its result; `blockctl job show j{id}` displays it", id = .0.0)]
+    UnreadableResult(JobId),
 }
 
 impl Error {
-    /// Returns the code, the cause and the remedy if the request was refused or its task has failed.
+    /// Returns the code, the cause and the remedy if the request was refused or its job has failed.
     /// `docs/reference/errors.md` lists the codes.
     #[must_use]
     pub fn refusal(&self) -> Option<&ErrorDetail> {
         match self {
-            Error::Control(ControlError::Refused(detail)) | Error::TaskFailed { detail, .. } => Some(detail),
+            Error::Control(ControlError::Refused(detail)) | Error::JobFailed { detail: Some(detail), .. } => {
+                Some(detail)
+            }
             _ => None,
         }
     }

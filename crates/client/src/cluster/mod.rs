@@ -250,19 +250,20 @@ impl Cluster {
     /// # Errors
     ///
     /// Returns [`Error::JobFailed`] if the job fails or is cancelled, or if its volume is deleted.
-    pub async fn wait_for_job(&self, job: JobId) -> Result<()> {
+    pub async fn wait_for_job(&self, job: JobId) -> Result<v1::Job> {
         let mut follower = Follower::default();
         loop {
             let shown = follower
                 .next(&self.control, v1::ShowJobRequest { id: job.0 }, Rpc::watch_job, Rpc::show_job)
                 .await?;
-            match (shown.state(), &*shown.problem) {
-                _ if !shown.has_ended() => {}
-                (v1::JobState::Done, _) => return Ok(()),
-                (state, "") => return Err(Error::JobFailed { job, reason: state.to_string() }),
-                (state, problem) => {
-                    return Err(Error::JobFailed { job, reason: format!("{state}: {problem}") });
-                }
+            if shown.state() == v1::JobState::Done {
+                return Ok(shown);
+            } else if shown.has_ended() {
+                let reason = match &*shown.problem {
+                    "" => shown.state().to_string(),
+                    problem => format!("{}: {problem}", shown.state()),
+                };
+                return Err(Error::JobFailed { job, reason, detail: shown.failure.map(Box::new) });
             }
         }
     }

@@ -7,11 +7,6 @@ use proto::text::format_size;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The key of the [`Settings`].
-pub const SETTINGS_KEY: &str = "cache/settings";
-/// The key of the [`Secret`]. Redis is not used without this record.
-pub const SECRET_KEY: &str = "secret/cache";
-
 /// The smallest cache that is not off, in bytes.
 pub const SIZE_MIN: u64 = 1 << 20;
 /// The largest read-ahead, in bytes.
@@ -56,18 +51,6 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Parses the value of the record. Returns the defaults if there is none, or if it is not valid, because a cache
-    /// affects only performance.
-    pub fn from_record(value: Option<&str>) -> Settings {
-        let parsed = value.and_then(|value| serde_json::from_str::<Settings>(value).ok());
-        parsed.filter(|settings| settings.validate().is_ok()).unwrap_or_default()
-    }
-
-    /// Returns the value of the record.
-    pub fn to_record(&self) -> String {
-        serde_json::to_string(self).expect("the settings consist of numbers and strings")
-    }
-
     /// Makes every cache drop its entries once these settings are stored. The entries in Redis become unreachable.
     pub fn clear(&mut self) {
         self.generation = self.generation.wrapping_add(1);
@@ -117,16 +100,6 @@ impl Secret {
     pub fn new(random: [u8; 32]) -> Secret {
         Secret { redis_password: String::new(), redis_key: random }
     }
-
-    /// Parses the value of the record. Returns `None` if there is none, or if it is not valid.
-    pub fn from_record(value: Option<&str>) -> Option<Secret> {
-        serde_json::from_str(value?).ok()
-    }
-
-    /// Returns the value of the record.
-    pub fn to_record(&self) -> String {
-        serde_json::to_string(self).expect("the secrets consist of numbers and strings")
-    }
 }
 
 impl fmt::Debug for Secret {
@@ -138,16 +111,6 @@ impl fmt::Debug for Secret {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn missing_fields_and_unusable_records_mean_the_defaults() {
-        let off = Settings::from_record(Some(r#"{"max_bytes": 0, "from_a_later_release": 1}"#));
-        assert_eq!(off, Settings { max_bytes: 0, ..Settings::default() });
-        assert_eq!(Settings::from_record(Some(&off.to_record())), off);
-        for value in [None, Some("{"), Some(r#"{"ttl_ms": 0}"#)] {
-            assert_eq!(Settings::from_record(value), Settings::default());
-        }
-    }
 
     #[test]
     fn redis_servers_need_a_host_and_a_port() {

@@ -1,7 +1,8 @@
 //! Backup policies: which volumes are backed up when, and for how long the backups are retained.
 
-use crate::Record;
 use schedule::{Retention, Schedule};
+use schema::selector::Selector;
+use schema::v1;
 use serde::{Deserialize, Serialize};
 
 /// The longest name of a repository, a policy or a hook. It leaves room for them in labels and snapshot names.
@@ -33,10 +34,6 @@ pub struct Policy {
     pub bwlimit: Option<u64>,
     /// When the policy was created, in Unix milliseconds. It first runs at the next scheduled time.
     pub created_ms: u64,
-}
-
-impl Record for Policy {
-    const PREFIX: &'static str = "backup/policy/";
 }
 
 /// The executables that bring an application into a consistent state for a snapshot, by their names in the hooks
@@ -72,13 +69,43 @@ pub struct PolicyStatus {
     pub drill_ms: u64,
     /// The volumes that the latest run selected, without those that have since been deleted.
     pub volumes: Vec<String>,
-}
-
-impl Record for PolicyStatus {
-    const PREFIX: &'static str = "backup/policy-status/";
+    /// How many of them, counting from the end, still need a task. One Raft command holds only so many.
+    pub unsubmitted: usize,
 }
 
 impl Policy {
+    /// Returns a clause that describes the first invalid setting.
+    pub(crate) fn validate(&self) -> Result<(), String> {
+        self.selector
+            .as_deref()
+            .map(str::parse::<Selector>)
+            .transpose()
+            .map_err(|error| error.to_string())?;
+        let hooks = self.hooks.iter().flat_map(|hooks| [&hooks.freeze, &hooks.thaw]);
+        let mut hooks = hooks.chain(self.drills.iter().map(|drills| &drills.command)).flatten();
+        hooks
+            .find(|name| !is_valid_name(name))
+            .map_or(Ok(()), |name| Err(format!("{name:?} is not the name of a hook")))
+    }
+
+    /// Returns the names of the volumes that the policy selects. Held and retired volumes are never selected.
+    #[must_use]
+    pub fn selected_volumes(&self, volumes: &[v1::VolumeSummary]) -> Vec<String> {
+        let selector = self.selector.as_deref().map(str::parse::<Selector>);
+        let has_labels = |volume| {
+            selector.as_ref().is_none_or(|selector| selector.as_ref().is_ok_and(|s| s.matches(volume)))
+        };
+        let is_usable = |volume: &v1::VolumeSummary| {
+            volume.hold.is_none()
+                && volume.retired_name.is_empty()
+                && !volume.labels.contains_key(crate::labels::CREATED_BY)
+        };
+        let selected = volumes
+            .iter()
+            .filter(|volume| is_usable(volume) && self.matches_name(&volume.name) && has_labels(volume));
+        selected.map(|volume| volume.name.clone()).collect()
+    }
+
     /// Returns when the next backups are due. The time is in the past if they are late.
     #[must_use]
     pub fn next_run_ms(&self, status: &PolicyStatus) -> Option<u64> {

@@ -1,11 +1,18 @@
-//! Typed access to records.
+//! The kinds of record, and a typed set of them.
 
+use crate::cache::{Secret, Settings};
+use crate::tiers::{AgeReset, ColdVolume, LifecycleStatus, Rule, Standby, StandbySource, TierConfig};
+use crate::{
+    Catalog, DaemonStatus, DrillResult, Policy, PolicyStatus, Receipt, RepositoryConfig, RepositorySecret,
+    RepositoryStatus, Task, TaskCounter, VolumeStatus,
+};
+use proto::error::{ErrorCode, Failure};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The value of one kind of record. Its key is the kind's prefix followed by the record's name.
-pub trait Record: Serialize + DeserializeOwned {
+pub trait Record: Serialize + Clone + 'static {
     /// The start of the keys of this kind. No kind's prefix may begin with that of another.
     const PREFIX: &'static str;
 
@@ -13,6 +20,97 @@ pub trait Record: Serialize + DeserializeOwned {
     #[must_use]
     fn key(name: &str) -> String {
         format!("{}{name}", Self::PREFIX)
+    }
+
+    /// Returns the stored form, which is JSON.
+    fn encode(&self) -> String;
+
+    /// Returns the value of `object` if it is of this kind.
+    fn of(object: &Object) -> Option<&Self>;
+}
+
+macro_rules! kinds {
+    ($($kind:ident = $prefix:literal,)+) => {
+        /// A record of any kind.
+        #[derive(PartialEq, Debug)]
+        pub enum Object {
+            $(#[doc = concat!("A record below `", $prefix, "`.")] $kind($kind),)+
+        }
+
+        impl Object {
+            /// Decodes a stored record. Returns `None` if the key belongs to no kind.
+            #[must_use]
+            pub fn decode(key: &str, json: &str) -> Option<serde_json::Result<Object>> {
+                $(if key.starts_with($prefix) {
+                    return Some(serde_json::from_str(json).map(Object::$kind));
+                })+
+                None
+            }
+        }
+
+        $(impl Record for $kind {
+            const PREFIX: &'static str = $prefix;
+
+            fn encode(&self) -> String {
+                serde_json::to_string(self).expect("the keys of all maps are strings")
+            }
+
+            fn of(object: &Object) -> Option<&$kind> {
+                if let Object::$kind(value) = object { Some(value) } else { None }
+            }
+        })+
+    };
+}
+
+kinds! {
+    AgeReset = "backup/age-reset/",
+    ColdVolume = "backup/cold/",
+    DaemonStatus = "backup/daemon/",
+    DrillResult = "backup/drill/",
+    Rule = "backup/lifecycle-rule/",
+    LifecycleStatus = "backup/lifecycle-status",
+    PolicyStatus = "backup/policy-status/",
+    Policy = "backup/policy/",
+    RepositoryStatus = "backup/repository-status/",
+    RepositoryConfig = "backup/repository/",
+    StandbySource = "backup/standby-source/",
+    Standby = "backup/standby/",
+    TaskCounter = "backup/task-counter",
+    Task = "backup/task/",
+    TierConfig = "backup/tier/",
+    VolumeStatus = "backup/volume/",
+    Settings = "cache/settings",
+    Catalog = "catalog/",
+    Receipt = "receipt/",
+    Secret = "secret/cache",
+    RepositorySecret = "secret/repository/",
+}
+
+// JSON cannot express NaN.
+impl Eq for Object {}
+
+impl Object {
+    /// Checks the settings that an administrator has chosen.
+    ///
+    /// # Errors
+    ///
+    /// Describes the first invalid setting.
+    pub fn validate(&self) -> Result<(), Failure> {
+        let (code, noun, result) = match self {
+            Object::Policy(policy) => (ErrorCode::USAGE, "backup policy", policy.validate()),
+            Object::Rule(rule) => {
+                (ErrorCode::INVALID_TIER_OR_RULE, "lifecycle rule", rule.validate().map_err(String::from))
+            }
+            Object::Settings(settings) => {
+                (ErrorCode::INVALID_CACHE_SETTINGS, "read cache", settings.validate())
+            }
+            _ => return Ok(()),
+        };
+        result.map_err(|cause| {
+            Failure::new(code, format!("The settings of the {noun} are not valid"))
+                .cause(cause)
+                .fix("correct them, and repeat the request")
+        })
     }
 }
 
@@ -27,60 +125,111 @@ pub struct Stored<T> {
     pub version: u64,
 }
 
-/// A set of records of any kinds. Collect it from keys, JSON values and versions.
-///
-/// A value that cannot be parsed, which only a later release can have written, is treated as absent.
-#[derive(Clone, PartialEq, Eq, Default)]
-pub struct Records(BTreeMap<String, (String, u64)>);
-
-impl std::fmt::Debug for Records {
-    /// Leaves out the values, which may be secret.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_list().entries(self.0.keys()).finish()
-    }
+/// A set of decoded records. Collect it from keys, stored values and versions.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Records {
+    /// The values and the versions, by key. Values are shared, because each dry run copies metad's state.
+    objects: BTreeMap<String, (Arc<Object>, u64)>,
+    /// The keys of the records that could not be decoded.
+    unreadable: Vec<String>,
 }
 
 impl FromIterator<(String, String, u64)> for Records {
-    fn from_iter<I: IntoIterator<Item = (String, String, u64)>>(records: I) -> Records {
-        Records(records.into_iter().map(|(key, value, version)| (key, (value, version))).collect())
+    fn from_iter<I: IntoIterator<Item = (String, String, u64)>>(stored: I) -> Records {
+        let mut records = Records::default();
+        stored.into_iter().for_each(|(key, json, version)| records.insert(&key, &json, version));
+        records
     }
 }
 
 impl Records {
-    /// Returns the record of kind `T` with this name.
+    /// Adds or replaces a record. Release 0.1.0 let programs store keys of their own, and those are ignored.
+    pub fn insert(&mut self, key: &str, json: &str, version: u64) {
+        self.remove(key);
+        match Object::decode(key, json) {
+            Some(Ok(object)) => drop(self.objects.insert(key.into(), (Arc::new(object), version))),
+            Some(Err(_)) => {
+                self.unreadable.push(key.into());
+                self.unreadable.sort();
+            }
+            None => {}
+        }
+    }
+
+    /// Removes a record, if it exists.
+    pub fn remove(&mut self, key: &str) {
+        self.objects.remove(key);
+        self.unreadable.retain(|other| other != key);
+    }
+
+    /// Returns the number of decoded records.
     #[must_use]
-    pub fn get<T: Record>(&self, name: &str) -> Option<Stored<T>> {
-        let (value, version) = self.0.get(&T::key(name))?;
-        Some(Stored { name: name.into(), value: serde_json::from_str(value).ok()?, version: *version })
+    pub fn count(&self) -> usize {
+        self.objects.len()
+    }
+
+    /// Returns the keys of the records that could not be decoded.
+    #[must_use]
+    pub fn unreadable(&self) -> &[String] {
+        &self.unreadable
+    }
+
+    /// Checks that all records were decoded. Call this before deciding anything, because the missing record may be the
+    /// one that keeps a backup from being deleted.
+    ///
+    /// # Errors
+    ///
+    /// Names the first record that was not.
+    pub fn check_readable(&self) -> Result<(), Failure> {
+        let Some(key) = self.unreadable.first() else { return Ok(()) };
+        Err(Failure::new(
+            ErrorCode::INVALID_RECORD,
+            format!("Backups are paused, because the record {key} cannot be read"),
+        )
+        .with_exit(proto::exit::STATE)
+        .cause("a later release or another program has written it")
+        .fix(format!("upgrade all hosts, or run: blockctl backup discard-record {key}")))
     }
 
     /// Returns the value of the record of kind `T` with this name.
     #[must_use]
+    pub fn find<T: Record>(&self, name: &str) -> Option<&T> {
+        T::of(&self.objects.get(&T::key(name))?.0)
+    }
+
+    /// Like [`Records::find`], but returns a copy.
+    #[must_use]
     pub fn value<T: Record>(&self, name: &str) -> Option<T> {
-        self.get(name).map(|stored| stored.value)
+        self.find(name).cloned()
+    }
+
+    /// Like [`Records::value`], but also returns the name and the version.
+    #[must_use]
+    pub fn get<T: Record>(&self, name: &str) -> Option<Stored<T>> {
+        Some(Stored { name: name.into(), value: self.value(name)?, version: self.version::<T>(name) })
     }
 
     /// Returns the version of the record of kind `T` with this name, or 0 if there is none.
     #[must_use]
     pub fn version<T: Record>(&self, name: &str) -> u64 {
-        self.0.get(&T::key(name)).map_or(0, |(_, version)| *version)
+        self.objects.get(&T::key(name)).map_or(0, |(_, version)| *version)
     }
 
-    /// Returns the records of kind `T`, by name.
+    /// Returns the names and the values of the records of kind `T`, by name.
+    pub fn named<T: Record>(&self) -> impl Iterator<Item = (&str, &T)> {
+        self.objects
+            .range(T::PREFIX.to_owned()..)
+            .map_while(|(key, (object, _))| key.strip_prefix(T::PREFIX).zip(T::of(object)))
+    }
+
+    /// Returns the values of the records of kind `T`, by name.
+    pub fn values<T: Record>(&self) -> impl Iterator<Item = &T> {
+        self.named().map(|(_, value)| value)
+    }
+
+    /// Returns copies of the records of kind `T`, by name.
     #[must_use]
     pub fn all<T: Record>(&self) -> Vec<Stored<T>> {
-        let names = self.0.range(T::PREFIX.to_owned()..).map_while(|(key, _)| key.strip_prefix(T::PREFIX));
-        names.filter_map(|name| self.get(name)).collect()
-    }
-
-    /// Returns the key, the JSON value and the version of each record whose key starts with `prefix`.
-    pub fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a str, u64)> {
-        let records = self.0.range(prefix.to_owned()..).take_while(move |(key, _)| key.starts_with(prefix));
-        records.map(|(key, (value, version))| (key.as_str(), value.as_str(), *version))
-    }
-
-    /// Returns the keys and the JSON values of all records.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().map(|(key, (value, _))| (key.as_str(), value.as_str()))
+        self.named::<T>().filter_map(|(name, _)| self.get(name)).collect()
     }
 }

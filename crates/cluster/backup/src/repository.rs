@@ -1,5 +1,6 @@
 //! The repositories that a cluster uses, and what it knows about their contents.
 
+use crate::METADATA_PREFIX;
 use crate::{Incident, Record};
 use serde::{Deserialize, Serialize};
 
@@ -25,10 +26,6 @@ pub struct RepositoryConfig {
     pub connected: bool,
 }
 
-impl Record for RepositoryConfig {
-    const PREFIX: &'static str = "backup/repository/";
-}
-
 /// The secrets of a repository. The record has the name of its [`RepositoryConfig`].
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -45,10 +42,6 @@ impl std::fmt::Debug for RepositorySecret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RepositorySecret").finish_non_exhaustive()
     }
-}
-
-impl Record for RepositorySecret {
-    const PREFIX: &'static str = "secret/repository/";
 }
 
 /// The results of a repository's upkeep. The record has the name of its [`RepositoryConfig`].
@@ -75,10 +68,6 @@ pub struct RepositoryStatus {
     pub damaged: Vec<String>,
 }
 
-impl Record for RepositoryStatus {
-    const PREFIX: &'static str = "backup/repository-status/";
-}
-
 /// The backups of one volume in one repository, so that clients can list them without reaching the repository.
 ///
 /// It is only a copy: a task always looks a backup up in the repository. The record is named by
@@ -94,10 +83,6 @@ pub struct Catalog {
     pub backups: Vec<CatalogEntry>,
     /// The number of older backups that did not fit into the record.
     pub omitted: u64,
-}
-
-impl Record for Catalog {
-    const PREFIX: &'static str = "catalog/";
 }
 
 /// The description of one backup.
@@ -126,4 +111,19 @@ pub struct CatalogEntry {
     pub encrypted: bool,
     /// Whether a standby or a cold volume needs it, so that it cannot be deleted.
     pub pinned: bool,
+    /// The ID of the cluster that made it, in hexadecimal. Empty in the entries of release 0.1.0.
+    pub cluster_id: String,
+    /// The ID of the volume in that cluster, or 0 if it is not known.
+    pub volume_id: u64,
+}
+
+impl CatalogEntry {
+    /// Returns whether `name` is the backup's ID, its `VOLUME` or `VOLUME@SNAPSHOT`, or `.metadata` for a backup of any
+    /// cluster's metadata.
+    #[must_use]
+    pub fn is_named(&self, name: &str) -> bool {
+        [&self.id, &self.volume].iter().any(|own| *own == name)
+            || name.split_once('@') == Some((&self.volume, &self.snapshot))
+            || (name == METADATA_PREFIX && self.volume.starts_with(METADATA_PREFIX))
+    }
 }

@@ -1,6 +1,6 @@
 //! The results of backups and drills, and the daemons' announcements.
 
-use crate::{CatalogEntry, Record};
+use crate::CatalogEntry;
 use serde::{Deserialize, Serialize};
 
 /// Returns the name of a record that concerns one volume in one repository.
@@ -38,10 +38,6 @@ pub struct VolumeStatus {
     pub failure: Option<Incident>,
 }
 
-impl Record for VolumeStatus {
-    const PREFIX: &'static str = "backup/volume/";
-}
-
 /// The latest restore drill of a volume's backups. The record is named by [`volume_record_name`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -68,10 +64,6 @@ pub struct DrillResult {
     pub passed_ms: u64,
 }
 
-impl Record for DrillResult {
-    const PREFIX: &'static str = "backup/drill/";
-}
-
 /// The announcement of a daemon. The record's name is that of its node.
 ///
 /// An idle daemon writes nothing, so the record does not prove that the daemon is alive.
@@ -88,10 +80,6 @@ pub struct DaemonStatus {
     pub socket: String,
     /// The state of its cache of chunks. It is written when it has changed, at most every few seconds.
     pub cache: ChunkCacheStats,
-}
-
-impl Record for DaemonStatus {
-    const PREFIX: &'static str = "backup/daemon/";
 }
 
 /// The state of a daemon's cache of chunks. The fields are those of `CacheStats` in `records.proto`.

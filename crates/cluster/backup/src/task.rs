@@ -4,25 +4,21 @@
 //! queued again. Every change is a compare-and-swap, so a daemon that has lost a task cannot change its record.
 
 use crate::tiers::TierWork;
-use crate::{Hooks, Record, Retention};
+use crate::{Hooks, Retention};
 use proto::error::Failure;
+use schema::v1::{JobKind, JobState};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The number of a task. It is displayed as `t12`.
+/// The number of a task. It appears as `t12` in the names of snapshots and pins. Users know a task by its
+/// [job ID](crate::Records::job_id).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TaskId(pub u64);
 
 impl TaskId {
-    /// Parses `t12`.
-    #[must_use]
-    pub fn parse(text: &str) -> Option<TaskId> {
-        text.strip_prefix('t')?.parse().ok().map(TaskId)
-    }
-
     /// Returns the name of the task's record. The names sort like the numbers.
     #[must_use]
     pub fn record_name(self) -> String {
@@ -36,12 +32,19 @@ impl fmt::Display for TaskId {
     }
 }
 
-/// The number of the latest task. The record's name is empty.
+/// The number of the latest task that was submitted below feature level 4. The record's name is empty.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TaskCounter(pub u64);
 
-impl Record for TaskCounter {
-    const PREFIX: &'static str = "backup/task-counter";
+/// The response to a request, which a retry gets again. The record is named by the request's ID.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Receipt {
+    /// The sentence that reports the change.
+    pub message: String,
+    /// The tasks that the request has submitted.
+    pub tasks: Vec<TaskId>,
+    /// The cluster's uptime at the request, in milliseconds.
+    pub uptime_ms: u64,
 }
 
 /// The work of a task.
@@ -160,18 +163,18 @@ pub fn volume_lock(volume: &str) -> String {
 }
 
 impl Work {
-    /// Returns the kind of work as one word.
+    /// Returns the kind of work.
     #[must_use]
-    pub fn kind(&self) -> &'static str {
+    pub fn kind(&self) -> JobKind {
         match self {
-            Work::Connect { .. } => "connect",
-            Work::Scan { .. } => "scan",
-            Work::Backup(_) | Work::Metadata { .. } => "backup",
-            Work::Restore(_) => "restore",
-            Work::Drill(_) => "drill",
-            Work::Verify(_) => "verify",
-            Work::Prune(_) => "prune",
-            Work::Delete { .. } => "delete",
+            Work::Connect { .. } => JobKind::Connect,
+            Work::Scan { .. } => JobKind::Scan,
+            Work::Backup(_) | Work::Metadata { .. } => JobKind::Backup,
+            Work::Restore(_) => JobKind::Restore,
+            Work::Drill(_) => JobKind::Drill,
+            Work::Verify(_) => JobKind::Verify,
+            Work::Prune(_) => JobKind::Prune,
+            Work::Delete { .. } => JobKind::Delete,
             Work::Tier(work) => work.kind(),
         }
     }
@@ -243,15 +246,15 @@ pub enum TaskState {
 }
 
 impl TaskState {
-    /// Returns the state as one word.
+    /// Returns the state of the job.
     #[must_use]
-    pub fn as_str(self) -> &'static str {
+    pub fn to_api(self) -> JobState {
         match self {
-            TaskState::Queued => "queued",
-            TaskState::Running => "running",
-            TaskState::Done => "done",
-            TaskState::Failed => "failed",
-            TaskState::Cancelled => "cancelled",
+            TaskState::Queued => JobState::Queued,
+            TaskState::Running => JobState::Running,
+            TaskState::Done => JobState::Done,
+            TaskState::Failed => JobState::Failed,
+            TaskState::Cancelled => JobState::Cancelled,
         }
     }
 
@@ -297,10 +300,6 @@ pub struct Task {
     pub result: Value,
     /// Why it has failed, or why its latest attempt has.
     pub failure: Option<Failure>,
-}
-
-impl Record for Task {
-    const PREFIX: &'static str = "backup/task/";
 }
 
 impl Task {

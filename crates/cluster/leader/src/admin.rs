@@ -22,7 +22,7 @@ pub struct ShrinkOptions {
 ///
 /// Reads are linearizable: the I/O layer passes one on only after confirming that this metad is the leader
 /// and has applied all committed entries.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 #[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
 pub enum AdminRequest {
     // The cluster.
@@ -195,6 +195,8 @@ pub enum AdminRequest {
 
     /// Changes the records and holds of clients.
     Records(meta::records::Commit),
+    /// Reads or changes backups, standbys, tiers or the settings of the read cache.
+    Backups(Box<crate::backups::Request>),
 
     // Clones.
     /// Clones a snapshot of `source`, or its current contents if `snapshot` is `None`.

@@ -102,8 +102,13 @@ impl Service {
     /// Returns the timestamp for a new command. If the leader's clock is skewed, the nodes' median is used
     /// instead.
     pub(crate) fn stamp_ms(&self) -> u64 {
+        self.cluster_time(self.wall_ms)
+    }
+
+    /// Returns `wall_ms`, a reading of this host's clock, or the nodes' median if that clock is skewed.
+    pub fn cluster_time(&self, wall_ms: u64) -> u64 {
         let ahead = self.clocks.median_ms(self.now).filter(|ms| ms.unsigned_abs() > SKEW_MAX_MS);
-        self.wall_ms.saturating_add_signed(ahead.unwrap_or(0))
+        wall_ms.saturating_add_signed(ahead.unwrap_or(0))
     }
 
     /// Returns whether the wall clock may trigger scheduled actions.
@@ -126,7 +131,7 @@ impl Service {
             code: health_codes::CLOCK_SKEW.into(),
             text: format!("The clock of the metad leader is {by} s {direction} the nodes' clocks"),
             since_ms: None,
-            action: "synchronize the clocks (NTP); snapshot policies are paused until then".into(),
+            action: "synchronize the clocks (NTP); policies and lifecycle rules are paused until then".into(),
         });
     }
 }

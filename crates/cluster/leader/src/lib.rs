@@ -18,6 +18,7 @@
 //! | `consolidate` | freeing the hidden layers that rollbacks leave behind |
 //! | `closing` | requests that wait for a guest or node that has just stopped |
 //! | `policy`, `trash` | actions triggered by the passing of time |
+//! | `backups` | backups, standbys, tiers and lifecycle rules |
 //! | `recovery` | requesting drive inventories after a metadata restore |
 //! | `stale` | checking that replicas are lost, before a stale one is accepted |
 //! | `status` | read-only views and health checks |
@@ -26,6 +27,7 @@
 #![warn(missing_docs)]
 
 pub mod admin;
+pub mod backups;
 mod catalog;
 mod clocks;
 mod clone;

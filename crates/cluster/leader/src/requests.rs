@@ -282,7 +282,7 @@ impl Service {
         if let AdminRequest::VolumeClone { .. } | AdminRequest::VolumeRollback { .. } = request {
             return self.fork_request(state, token, id, request);
         }
-        match self.admin_decision(state, request) {
+        match self.admin_decision(state, token, request) {
             Ok(Decided::Answer(response)) => self.respond_to_admin(token, Ok(response)),
             Ok(Decided::Command(op)) => {
                 self.propose_for_admin(token, id, op);
@@ -293,7 +293,12 @@ impl Service {
 
     /// Answers a read, or translates the request into a command.
     #[expect(clippy::too_many_lines, reason = "one arm per request")]
-    fn admin_decision(&mut self, state: &MetaState, request: AdminRequest) -> Result<Decided, AdminRefusal> {
+    fn admin_decision(
+        &mut self,
+        state: &MetaState,
+        token: Token,
+        request: AdminRequest,
+    ) -> Result<Decided, AdminRefusal> {
         let command = |op| Ok(Decided::Command(op));
         match request {
             AdminRequest::ClusterInit { cluster, name } => command(Op::ClusterInit { cluster, name }),
@@ -360,7 +365,8 @@ impl Service {
             AdminRequest::JobCancel { job } => command(Op::JobCancel { job }),
             AdminRequest::Pools(request) => self.pool_request(state, request),
             AdminRequest::Keys(op) => command(Op::Keys(op)),
-            AdminRequest::Records(commit) => command(Op::Records(commit)),
+            AdminRequest::Records(commit) => commit.check().and_then(|()| command(Op::Records(commit))),
+            AdminRequest::Backups(request) => self.backup_request(state, token, *request),
             AdminRequest::Balance => command(Op::Balance),
             AdminRequest::VolumeMigrate { .. } => command(migrate(state, request)?),
             AdminRequest::VolumeReconnect { name } => {

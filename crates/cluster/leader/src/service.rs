@@ -13,6 +13,7 @@
 //! - All effects are drained before the next event.
 
 use crate::admin::AdminRequest;
+use crate::backups::schedule::BackupScheduler;
 use crate::catalog::ExpiryTimer;
 use crate::clocks::{Clocks, Uptime};
 use crate::clone::CloneTracker;
@@ -217,6 +218,7 @@ pub struct Service {
     pub(crate) delayed: DelayedRequests,
     pub(crate) trash_timer: TrashTimer,
     pub(crate) expiries: ExpiryTimer,
+    pub(crate) backups: BackupScheduler,
     pub(crate) runs: PolicyScheduler,
     pub(crate) clocks: Clocks,
     pub(crate) uptime: Uptime,
@@ -247,6 +249,8 @@ pub(crate) enum ProposalKey {
     Expire(proto::VolumeId),
     /// A run of a policy on a volume.
     PolicyRun(proto::VolumeId, PolicyId),
+    /// A plan of the scheduler of backups.
+    Backups,
     /// The start of an automatic balance job.
     Balance,
     /// The periodic commit of the uptime.
@@ -281,7 +285,8 @@ impl Service {
             ServiceEvent::DryRun { token, run, id, request } => {
                 self.dry_runs.begin(token, run, id);
                 // The request may name a class, a pool or a policy that only the run's earlier requests create.
-                let is_creation = matches!(request, AdminRequest::VolumeCreate { .. });
+                let is_creation =
+                    matches!(request, AdminRequest::VolumeCreate { .. } | AdminRequest::Backups(_));
                 let earlier = is_creation.then(|| self.dry_runs.evaluate(token, state).0);
                 let state = earlier.as_ref().unwrap_or(state);
                 self.admin_request(state, Arrival { token, id: None, request, at: self.now });
@@ -357,6 +362,9 @@ impl Service {
         {
             scope.isolate(request);
         }
+        if let AdminRequest::Backups(request) = request {
+            scope.isolate(&mut request.id);
+        }
         run.into_iter().chain(id).for_each(|id| scope.isolate(id));
     }
 
@@ -393,6 +401,7 @@ impl Service {
             .min(self.expiries.next_wake())
             .min(self.uptime.next_wake())
             .min(self.runs.next_wake())
+            .min(self.backups.next_wake())
             .min(self.spaces.next_wake())
             .min(self.inventory.next_wake());
         self.liveness.next_wake().min(self.planner.next_wake()).min(self.watch.next_wake()).min(seals)
@@ -417,6 +426,7 @@ impl Service {
         self.maintain_trash(state);
         self.maintain_expiries(state);
         self.maintain_policies(state);
+        self.maintain_backups(state);
         self.maintain_auto_balance(state);
         self.maintain_planner(state);
         self.maintain_spaces(state);
@@ -441,9 +451,8 @@ impl Service {
             {
                 // Nodes repeat their registrations, and the attaches that were refused.
                 // Daemons on the cluster's own hosts write their progress to records.
-                let is_daemon = matches!(caller.principal, Principal::Root | Principal::Metad);
-                let is_routine =
-                    caller.principal == Principal::Node || (is_daemon && matches!(op, Op::Records(_)));
+                let is_routine = caller.principal == Principal::Node
+                    || matches!(&*caller.entry.action, "CommitRecords" | "SubmitWork");
                 Op::Audited {
                     entry: Box::new(caller.entry.clone().sanitized()),
                     is_routine,

@@ -94,8 +94,11 @@ fn the_credential_sets_only_limits(cluster: &Cluster) -> Result<()> {
         (None, "iops=600 expires_after=1s", ""),
         (None, "iops=600", "a=b"),
     ] {
-        let config =
-            meta::VolumeConfig { properties: pairs(properties), labels: pairs(labels), ..Default::default() };
+        let config = meta::VolumeConfig {
+            properties: pairs(properties).into_iter().collect(),
+            labels: pairs(labels).into_iter().collect(),
+            ..Default::default()
+        };
         let request =
             meta::SetVolumeRequest { name: "v".into(), copies, config: Some(config), ..Default::default() };
         let result = runtime.block_on(control.call(request, Rpc::set_volume));

@@ -4,29 +4,27 @@ use super::{Observer, locked};
 use crate::rpc::members::Members;
 use crate::rpc::node::shutting_down;
 use api::v1;
-use backup::health::{Occupant, State, Warning};
+use backup::health::{Occupant, Warning};
 use meta::MetaState;
 use tonic::Status;
 
 impl Observer {
     /// Returns the warnings about backups, drills, standbys and tiers.
     pub(super) async fn backup_checks(&self, members: &Members) -> Result<Vec<v1::HealthCheck>, Status> {
-        let (backups, space, now_ms) = (self.backups.clone(), self.space(), platform::wall_ms());
-        let tiers = members.driver.read(move |state| {
-            let mut backups = locked(&backups);
-            let list =
-                |prefix| state.records(prefix).map(|record| (&*record.key, &*record.value, record.version));
-            backups.update(list, now_ms);
+        let (progress, space) = (self.backups.clone(), self.space());
+        let warnings = members.driver.read_with_time(move |state, now_ms| {
+            let backups = state.backups();
             let volumes = state.volumes().keys().map(|volume| Occupant {
                 id: volume.0,
                 pool: state.placement(*volume).pool,
                 bytes: space.of_volume(state, *volume).unwrap_or(0),
             });
             // Measuring all volumes is the only expensive part, and only a maximum needs it.
-            let has_maximum = backups.tiers.values().any(|tier| tier.max_bytes.is_some());
-            if has_maximum { backups.tier_usage(volumes) } else { Vec::new() }
+            let has_maximum =
+                backups.values::<backup::tiers::TierConfig>().any(|tier| tier.max_bytes.is_some());
+            let tiers = if has_maximum { backups.tier_usage(volumes) } else { Vec::new() };
+            backups.warnings(&tiers, &mut locked(&progress), now_ms)
         });
-        let tiers = tiers.await.map_err(shutting_down)?;
         let check = |Warning { code, text, action, since_ms }| v1::HealthCheck {
             health: v1::Health::Warn.into(),
             code: code.into(),
@@ -34,14 +32,17 @@ impl Observer {
             since_ms,
             action,
         };
-        Ok(locked(&self.backups).warnings(&tiers, now_ms).into_iter().map(check).collect())
+        Ok(warnings.await.map_err(shutting_down)?.into_iter().map(check).collect())
     }
 
-    /// Returns the records from which the metrics are computed. Call [`Observer::backup_checks`] first.
+    /// Returns the records from which the metrics are computed.
     pub(super) async fn backup_records(&self, members: &Members) -> Result<Vec<v1::Record>, Status> {
-        let keys = State::keys_for_metrics(&locked(&self.backups));
         let copy = move |state: &MetaState| {
-            let found = keys.into_iter().filter_map(|key| Some((state.record(&key)?, key)));
+            let found = state
+                .backups()
+                .keys_for_metrics()
+                .into_iter()
+                .filter_map(|key| Some((state.record(&key)?, key)));
             found
                 .map(|(record, key)| v1::Record { key, value: record.value.clone(), version: record.version })
                 .collect()

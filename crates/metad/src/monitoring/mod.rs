@@ -37,8 +37,8 @@ pub struct Observer {
     latest: Mutex<Option<sample::Cached>>,
     /// Held while a sample is taken.
     sampling: tokio::sync::Mutex<()>,
-    /// The parsed records of the backup daemons, as of the latest status.
-    backups: Arc<Mutex<backup::health::State>>,
+    /// When a status last found that the backup daemons had made progress.
+    backups: Arc<Mutex<backup::health::Progress>>,
     /// The forecast from this metad's history, in bytes per day.
     growth_per_day: Mutex<Option<f64>>,
     /// Why the latest delivery to the webhook failed. Empty if it did not.

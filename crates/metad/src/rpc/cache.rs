@@ -1,14 +1,13 @@
 //! The settings of the read cache, which the nodes receive in the responses to their reports.
 
 use api::v1;
-use backup::cache::{SECRET_KEY, SETTINGS_KEY, Secret, Settings};
+use backup::cache::{Secret, Settings};
 use meta::MetaState;
 
 /// Returns the settings in the records, or the defaults.
 pub(super) fn settings(state: &MetaState) -> v1::CacheSettings {
-    let value = |key| state.record(key).map(|record| record.value.as_str());
-    let settings = Settings::from_record(value(SETTINGS_KEY));
-    let secret = Secret::from_record(value(SECRET_KEY)).filter(|_| !settings.redis_hosts.is_empty());
+    let settings: Settings = state.backups().value("").unwrap_or_default();
+    let secret = state.backups().value::<Secret>("").filter(|_| !settings.redis_hosts.is_empty());
     // Restored metadata may assign the numbers of lost snapshots again, so a restore must clear the caches.
     let restored_ms = state.recovery().map_or(0, |recovery| recovery.restored_ms);
     let without_redis = v1::CacheSettings {

@@ -41,6 +41,8 @@ pub struct ClusterRpc {
     pub members: Members,
     pub backups: Backups,
     pub nbd_addresses: NbdAddresses,
+    /// Held while a call changes backups, standbys or tiers.
+    pub backup_changes: std::sync::Arc<tokio::sync::Mutex<()>>,
 }
 
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -247,6 +249,54 @@ impl ClusterService for ClusterRpc {
         request: Request<v1::CommitRecordsRequest>,
     ) -> RpcResult<v1::RecordsCommitted> {
         self.commit(request.into_inner()).await
+    }
+
+    super::protection::pass_to_leader! {
+        list_repositories: ListRepositories(ListRequest) -> Repositories,
+        show_repository_access: ShowRepositoryAccess(ShowRepositoryAccessRequest) -> RepositoryAccess,
+        add_repository: AddRepository(AddRepositoryRequest) -> Accepted,
+        set_repository: SetRepository(SetRepositoryRequest) -> Accepted,
+        remove_repository: RemoveRepository(NameRequest) -> Accepted,
+        scan_repository: ScanRepository(NameRequest) -> Accepted,
+        list_backups: ListBackups(ListBackupsRequest) -> Backups,
+        list_latest_backups: ListLatestBackups(ListByVolumeRequest) -> LatestBackups,
+        list_drills: ListDrills(ListByVolumeRequest) -> Drills,
+        list_backup_daemons: ListBackupDaemons(ListRequest) -> BackupDaemons,
+        start_backup: StartBackup(StartBackupRequest) -> Accepted,
+        start_restore: StartRestore(StartRestoreRequest) -> Accepted,
+        start_drill: StartDrill(StartDrillRequest) -> Accepted,
+        verify_backups: VerifyBackups(VerifyBackupsRequest) -> Accepted,
+        prune_backups: PruneBackups(PruneBackupsRequest) -> Accepted,
+        delete_backups: DeleteBackups(DeleteBackupsRequest) -> Accepted,
+        list_backup_policies: ListBackupPolicies(ListRequest) -> BackupPolicies,
+        set_backup_policy: SetBackupPolicy(SetBackupPolicyRequest) -> Accepted,
+        delete_backup_policy: DeleteBackupPolicy(NameRequest) -> Accepted,
+        run_backup_policy: RunBackupPolicy(NameRequest) -> Accepted,
+        list_standbys: ListStandbys(ListRequest) -> Standbys,
+        add_standbys: AddStandbys(AddStandbysRequest) -> Accepted,
+        sync_standbys: SyncStandbys(StandbysRequest) -> Accepted,
+        promote_standbys: PromoteStandbys(PromoteStandbysRequest) -> Accepted,
+        remove_standbys: RemoveStandbys(StandbysRequest) -> Accepted,
+        list_tiers: ListTiers(ListRequest) -> Tiers,
+        list_volume_tiers: ListVolumeTiers(ListByVolumeRequest) -> VolumeTiers,
+        set_tier: SetTier(SetTierRequest) -> Accepted,
+        unset_tier: UnsetTier(UnsetTierRequest) -> Accepted,
+        recall_volume: RecallVolume(RecallVolumeRequest) -> Accepted,
+        list_lifecycle_rules: ListLifecycleRules(ListRequest) -> LifecycleRules,
+        set_lifecycle_rule: SetLifecycleRule(SetLifecycleRuleRequest) -> Accepted,
+        enable_lifecycle_rule: EnableLifecycleRule(EnableLifecycleRuleRequest) -> Accepted,
+        delete_lifecycle_rule: DeleteLifecycleRule(NameRequest) -> Accepted,
+        plan_lifecycle: PlanLifecycle(PlanLifecycleRequest) -> LifecyclePlan,
+        run_lifecycle: RunLifecycle(ActionRequest) -> Accepted,
+        show_cache: ShowCache(ListRequest) -> CacheConfig,
+        set_cache: SetCache(SetCacheRequest) -> Accepted,
+        clear_cache: ClearCache(ActionRequest) -> Accepted,
+        discard_record: DiscardRecord(NameRequest) -> Accepted,
+        submit_work: SubmitWork(SubmitWorkRequest) -> Accepted,
+    }
+
+    async fn move_to_tier(&self, request: Request<v1::MoveToTierRequest>) -> RpcResult<v1::Accepted> {
+        self.change_tier(request.into_inner()).await
     }
 
     async fn list_keys(&self, _: Request<v1::ListKeysRequest>) -> RpcResult<v1::Keys> {
@@ -751,7 +801,12 @@ impl ClusterService for ClusterRpc {
 
     async fn cancel_job(&self, request: Request<v1::CancelJobRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        self.perform(&args.request_id, AdminRequest::JobCancel { job: JobId(args.id) }).await
+        let job = JobId(args.id);
+        self.leadership.confirm().await?;
+        if self.driver.read(move |state| state.backups().task(job).is_some()).await.map_err(shutting_down)? {
+            return self.protect(leader::backups::Call::CancelJob(args)).await;
+        }
+        self.perform(&args.request_id, AdminRequest::JobCancel { job }).await
     }
 
     async fn create_snapshots(

@@ -16,6 +16,7 @@ pub mod members;
 pub mod node;
 
 pub mod pools;
+mod protection;
 pub mod provisioning;
 pub mod quorum;
 pub mod raft;

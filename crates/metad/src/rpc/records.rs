@@ -2,7 +2,6 @@
 
 use super::cluster::{ClusterRpc, unexpected};
 use super::node::shutting_down;
-use crate::access::gate;
 use api::v1;
 use leader::AdminRequest;
 use meta::records::{Commit, Hold, RecordEvent};
@@ -15,19 +14,18 @@ use tonic::{Response, Status};
 /// The longest wait for a change. It is below the clients' timeout for one attempt.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// Returns the records with this prefix that the caller may see, unless their revision is `unchanged`.
-fn list(state: &MetaState, prefix: &str, sees_secrets: bool, unchanged: Option<u64>) -> v1::Records {
-    let visible =
-        || state.records(prefix).filter(|record| sees_secrets || !record.key.starts_with(backup::SECRETS));
-    let revision =
-        visible().fold(0, |hash, record| proto::checksum::xxh3(hash, &record.version.to_le_bytes()));
-    let records = visible().filter(|_| unchanged != Some(revision));
+/// Returns the records with this prefix, unless their revision is `unchanged`.
+fn list(state: &MetaState, prefix: &str, wall_ms: u64, unchanged: Option<u64>) -> v1::Records {
+    let revision = state
+        .records(prefix)
+        .fold(0, |hash, record| proto::checksum::xxh3(hash, &record.version.to_le_bytes()));
+    let records = state.records(prefix).filter(|_| unchanged != Some(revision));
     let records = records.map(|record| v1::Record {
         key: record.key.clone(),
         value: record.value.clone(),
         version: record.version,
     });
-    v1::Records { records: records.collect(), revision, wall_ms: platform::wall_ms() }
+    v1::Records { records: records.collect(), revision, wall_ms }
 }
 
 impl ClusterRpc {
@@ -36,13 +34,13 @@ impl ClusterRpc {
         args: v1::ListRecordsRequest,
     ) -> Result<Response<v1::Records>, Status> {
         self.leadership.confirm().await?;
-        let (deadline, sees_secrets) =
-            (Instant::now() + WAIT_MAX, gate::principal().may(tenancy::roles::privileges::READ_SECRETS));
+        let deadline = Instant::now() + WAIT_MAX;
         let (mut changes, unchanged) = (self.driver.record_changes(), args.changed_since);
         loop {
             changes.mark_unchanged();
             let prefix = args.prefix.clone();
-            let records = self.driver.read(move |state| list(state, &prefix, sees_secrets, unchanged));
+            let records =
+                self.driver.read_with_time(move |state, now_ms| list(state, &prefix, now_ms, unchanged));
             let records = records.await.map_err(shutting_down)?;
             if unchanged != Some(records.revision)
                 || !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(())))

@@ -214,8 +214,8 @@ export function cancelJob({ job, kind, target }) {
   });
 }
 
-/** Only an administrator of the cluster can give work to the backup daemons. */
-export const isAdmin = () => state.login.role === 'admin';
+/** Operators and administrators can start backups and restores. */
+export const canBackUp = () => ['admin', 'operator'].includes(state.login.role);
 
 export function backUp({ name }, repositories) {
   const names = repositories.map((repository) => [repository.name, repository.name]);
@@ -258,7 +258,7 @@ export function cancelTask({ job, kind, target }) {
     text: `The ${kind} of ${target} stops. ${kind === 'restore' ? 'The incomplete volume is erased.' : ''}`,
     submit: 'Cancel job',
     async run() {
-      await request('POST', path`/tasks/${job}/cancel`);
+      await request('POST', path`/jobs/${job}/cancel`);
       return `Cancelling job ${job}`;
     },
   });

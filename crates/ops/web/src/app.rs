@@ -6,8 +6,7 @@ use crate::monitor::{Monitor, View};
 use crate::prometheus::Targets;
 use crate::sessions::Sessions;
 use api::tokens::{ADDRESS_HEADER, Authenticator, CALLER_HEADER};
-use api::v1::{ClusterSample, ListRecordsRequest, ListVolumesRequest, VolumeSummary};
-use backup::health;
+use api::v1::{ClusterSample, ListVolumesRequest, VolumeSummary};
 use client::control::{Rpc, RpcResult};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,7 +14,6 @@ use tokio::sync::{Mutex, Semaphore};
 use tonic::metadata::MetadataValue;
 
 /// All clients share one list of the volumes for this long, because the leader builds it at real-time priority.
-/// The same applies to the records of the backup daemons.
 const SHARED_FOR: Duration = Duration::from_millis(1500);
 /// The number of event streams that one metad serves.
 pub const STREAMS_MAX: usize = 128;
@@ -32,7 +30,6 @@ pub struct App {
     /// Each event stream holds one permit.
     pub streams: Arc<Semaphore>,
     volumes: Mutex<Option<(Instant, Arc<[VolumeSummary]>)>>,
-    backups: Mutex<Option<(Instant, Arc<health::State>)>>,
 }
 
 impl App {
@@ -44,7 +41,6 @@ impl App {
             targets: Targets::default(),
             streams: Arc::new(Semaphore::new(STREAMS_MAX)),
             volumes: Mutex::default(),
-            backups: Mutex::default(),
         }
     }
 
@@ -73,20 +69,9 @@ impl App {
         Ok(self.monitor.control().call(request, method).await?)
     }
 
-    /// Sends a request to the leader, which confines it and its response to the rights of `caller`.
-    pub async fn call_as<R: Clone, T>(
-        &self,
-        caller: &Caller,
-        message: R,
-        method: impl AsyncFn(&mut Rpc, Attributed<R>) -> RpcResult<T>,
-    ) -> Result<T> {
-        self.call(Attributed::new(caller, message), method).await
-    }
-
     /// Discards the shared lists and the sample, after a request that may have changed the cluster.
     pub async fn refresh(&self) {
         *self.volumes.lock().await = None;
-        *self.backups.lock().await = None;
         self.monitor.refresh();
     }
 
@@ -99,17 +84,6 @@ impl App {
         let mut volumes = self.call(ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
         volumes.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(shared.insert((Instant::now(), volumes.into())).1.clone())
-    }
-
-    /// Returns the state of backups, standbys and tiers. It is as current as [`App::volumes`].
-    pub async fn backups(&self) -> Result<Arc<health::State>> {
-        let mut shared = self.backups.lock().await;
-        if let Some((_, state)) = shared.as_ref().filter(|(at, _)| at.elapsed() < SHARED_FOR) {
-            return Ok(state.clone());
-        }
-        let request = ListRecordsRequest { prefix: backup::WATCHED.into(), changed_since: None };
-        let records = client::records::from_api(self.call(request, Rpc::list_records).await?.records);
-        Ok(shared.insert((Instant::now(), Arc::new(health::State::of(&records)))).1.clone())
     }
 }
 

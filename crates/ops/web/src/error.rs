@@ -50,10 +50,6 @@ impl Error {
         &self.cause
     }
 
-    pub fn has_code(&self, code: ErrorCode) -> bool {
-        self.code == code.to_string()
-    }
-
     pub fn remedy(self, remedy: impl Into<String>) -> Error {
         Error { remedy: remedy.into(), ..self }
     }

@@ -119,15 +119,10 @@ mod tests {
             ("GET", "/" | "/assets/{*file}" | "/healthz" | "/ca.pem" | "/session") => "anyone",
             ("POST" | "DELETE", "/session")
             | ("GET", "/metrics" | "/prometheus/targets" | "/overview" | "/stream")
-            | ("GET", "/history/io" | "/history/capacity")
-            | ("GET", "/repositories" | "/backups" | "/backups/{repository}/{volume}" | "/backup-policies")
-            | ("GET", "/drills" | "/standbys" | "/tiers" | "/tasks" | "/tasks/{task}") => {
-                "admin operator viewer"
-            }
+            | ("GET", "/history/io" | "/history/capacity") => "admin operator viewer",
             ("GET", "/openapi.json" | "/search/volumes") => {
                 "admin operator viewer admin:lab operator:lab viewer:lab"
             }
-            ("POST", "/backups" | "/restores" | "/tasks/{task}/cancel") => "admin",
             _ => panic!("this test does not know the route {action}"),
         }
     }

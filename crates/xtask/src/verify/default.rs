@@ -23,6 +23,7 @@ const PURE_CRATES: &[&str] = &[
     "meta",
     "leader",
     "schema",
+    "backup",
     "oracle",
     "schedule",
     "snapshot-stream",

@@ -34,7 +34,7 @@ pub async fn run(job: &Job, work: &Work) -> Result<Outcome> {
 pub async fn clean_up(job: &Job, work: &Work, failure: Option<&Failure>) -> Result<Commit> {
     let warn = |kind| {
         let text = |failure: &Failure| {
-            format!("Task {} ({} {}) failed: {}", job.id(), work.kind(), work.target(), failure.summary())
+            format!("Job {} ({} {}) failed: {}", job.id(), work.kind(), work.target(), failure.summary())
         };
         failure.map_or_else(Commit::new, |failure| Commit::new().warning(kind, &text(failure)))
     };

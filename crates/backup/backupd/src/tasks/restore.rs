@@ -37,7 +37,7 @@ pub async fn remove_abandoned_pins(daemon: &Daemon, repo: &Repo) -> Result<()> {
     tasks.retain(|task| !task.value.state.has_ended());
     for pin in repo.pins().await? {
         if pin.name.starts_with(PIN_PREFIX)
-            && pin.time.saturating_add(PIN_AGE_MAX) < platform::wall_ms() / 1000
+            && pin.time.saturating_add(PIN_AGE_MAX) < daemon.now_ms() / 1000
             && tasks.iter().all(|task| !pin.name.ends_with(&format!("-{}", task.value.id)))
         {
             repo.unpin(&pin.backup, &pin.name).await?;

@@ -1,12 +1,13 @@
 //! The tasks that concern a repository as a whole: connecting, listing, verifying, deleting and pruning.
 
 use crate::repositories::{self, Repo};
-use crate::transfer::{VOLUME_ID, with_progress};
+use crate::transfer::with_progress;
 use crate::{Daemon, Error, Job, Outcome, Result, volumes};
 use backup::{PruneWork, RepositoryConfig, RepositorySecret, RepositoryStatus, Retention, VerifyWork};
 use client::records::{self, Commit};
 use proto::ErrorCode;
 use proto::text::format_size;
+use repository::cluster::VOLUME_ID;
 use repository::{Manifest, PruneOptions, Repository};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};

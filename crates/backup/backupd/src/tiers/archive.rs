@@ -6,12 +6,12 @@ use crate::repositories::{self, Repo};
 use crate::transfer::{self, BackupOptions, with_progress};
 use crate::volumes::{self, HeldVolume};
 use crate::{Daemon, Error, Job, Outcome, Result};
-use api::v1;
+use api::{dry_run, v1};
+use backup::tiers::plan::{Inventory, Step};
 use backup::tiers::{Action, COLD_HOLD, ColdState, ColdVolume, Rule, Tier};
 use backup::{RepositoryConfig, Stored, VolumeStatus, labels, volume_record_name};
-use client::control::ControlError;
+use client::control::{ControlError, Rpc, request_id};
 use client::records::{self, Commit};
-use client::tiers::{self, Inventory};
 use proto::ErrorCode;
 use proto::text::format_size;
 use repository::Depth;
@@ -35,32 +35,52 @@ fn refusal(name: &str, cause: impl AsRef<str>) -> Error {
     Error::new(ErrorCode::CANNOT_GO_COLD, format!("volume {name} cannot go cold")).cause(cause)
 }
 
+/// Refuses a volume that is attached or published, or has clones or a protected snapshot.
 async fn check_unneeded(daemon: &Daemon, name: &str) -> Result<()> {
-    let Some(detail) = tiers::check_unneeded(&daemon.control, name).await? else { return Ok(()) };
+    // A deletion has exactly these conditions, and metad also knows the clones that no snapshot lists.
+    let request = v1::DeleteVolumeRequest {
+        name: name.into(),
+        with_snapshots: true,
+        request_id: request_id(),
+        ..Default::default()
+    };
+    let run = request_id().into_iter().fold(0, |id, byte| id << 8 | u128::from(byte));
+    let dry = async |rpc: &mut Rpc, request: v1::DeleteVolumeRequest| {
+        dry_run::outcome(rpc.delete_volume(dry_run::request(request, Some(run))).await)
+    };
     let fix =
         "detach the volume, flatten or delete its clones, and wait until none of its snapshots is protected";
-    Err(refusal(name, Error::from(ControlError::Refused(detail)).to_string()).fix(fix))
+    match daemon.control.call(request, dry).await {
+        Err(error @ ControlError::Refused(_)) => Err(refusal(name, Error::from(error).to_string()).fix(fix)),
+        result => Ok(result.map(drop)?),
+    }
 }
 
 /// Returns whether a rule still asks for `object` to go cold. The task may have been queued for hours.
 async fn is_still_due(daemon: &Daemon, rule: &str, object: &str) -> Result<bool> {
     let is_enabled =
         records::get::<Rule>(&daemon.control, rule).await?.is_some_and(|rule| rule.value.enabled);
-    let steps = tiers::plan(&daemon.control, Some(rule), daemon.now_ms()).await?;
-    let is_due = |step: &tiers::Step| step.action == Action::Move(Tier::Cold) && step.obstacle.is_none();
-    Ok(is_enabled && steps.iter().any(|step| step.object() == object && is_due(step)))
+
+    let is_due = |step: &Step| step.action == Action::Move(Tier::Cold) && step.obstacle.is_none();
+    Ok(is_enabled
+        && super::lifecycle::plan(daemon, Some(rule))
+            .await?
+            .iter()
+            .any(|step| step.object() == object && is_due(step)))
 }
 
 fn skipped(rule: &str, object: &str) -> Outcome {
     Outcome::new(format!("Rule {rule} no longer selects {object}"), json!({}))
 }
 
-/// Returns the repository of the cold tier, if that has room for `bytes`.
-async fn admit(daemon: &Daemon, bytes: u64) -> Result<String> {
-    let config = Inventory::fetch(&daemon.control).await?.admit(Tier::Cold, bytes);
-    Ok(config
-        .map_err(|cause| Error::new(ErrorCode::TIER_UNAVAILABLE, cause).fix("blockctl tier list"))?
-        .location)
+/// Returns the pool or the repository of a tier, if that has room for `bytes`.
+pub async fn admit(daemon: &Daemon, tier: Tier, bytes: u64) -> Result<String> {
+    let inventory = Inventory {
+        records: records::read(&daemon.control, backup::WATCHED).await?,
+        volumes: volumes::list(daemon).await?,
+    };
+    let unavailable = |cause| Error::new(ErrorCode::TIER_UNAVAILABLE, cause).fix("blockctl tier list");
+    Ok(inventory.admit(tier, bytes).map_err(unavailable)?.location)
 }
 
 /// Checks that a volume may go cold, and returns its new record.
@@ -73,7 +93,7 @@ async fn begin(daemon: &Daemon, volume: &v1::VolumeSummary, old: Option<&ColdVol
     }
     check_unneeded(daemon, name).await?;
     let bytes = volume.used.unwrap_or(0);
-    let repository = admit(daemon, bytes).await?;
+    let repository = admit(daemon, Tier::Cold, bytes).await?;
     if let Some(old) = old.filter(|old| old.state == ColdState::Recalled) {
         let repo = repositories::open(daemon, &old.repository).await?;
         ColdPins::fetch(&repo).await?.release(&repo, cold_copy::id_of(old)).await?;
@@ -239,7 +259,7 @@ pub async fn snapshot(job: &Job, volume: &str, name: &str, rule: &str) -> Result
     if !is_still_due(daemon, rule, &object).await? {
         return Ok(skipped(rule, &object));
     }
-    let repo = repositories::open(daemon, &admit(daemon, 0).await?).await?;
+    let repo = repositories::open(daemon, &admit(daemon, Tier::Cold, 0).await?).await?;
     let snapshot = volumes::snapshot(daemon, volume, name).await?;
     // An existing backup may belong to a policy, which would expire it.
     let id = back_up_fully(job, &repo, &snapshot).await?;

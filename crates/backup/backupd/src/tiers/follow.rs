@@ -11,7 +11,7 @@ use crate::{Daemon, Result, volumes};
 use backup::tiers::{Standby, StandbySource, TierWork};
 use backup::{Records, RepositoryConfig, Stored, Work};
 
-use client::records::{self, Commit};
+use client::records::Commit;
 use repository::{Kind, Manifest};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -177,7 +177,7 @@ impl Watcher {
                     .put(name, &standbys[name]);
             }
             let work = Work::Tier(TierWork::Sync { repository: source.name.clone(), volumes });
-            let submitted = records::submit_with(&daemon.control, commit, vec![work]).await;
+            let submitted = commit.submit(&daemon.control, &work).await;
             log_failure(submitted.map(drop).map_err(Into::into), "start the update of a standby");
         }
         Ok(())

@@ -1,57 +1,37 @@
-//! Carries out what the lifecycle rules ask for. `client::tiers` evaluates them.
+//! Carries out what the lifecycle rules ask for. The metad leader evaluates them.
 
-use super::{TICK, log_failure, pending};
+use super::pending;
 use crate::{Daemon, Job, Outcome, Result};
 use api::v1;
-use backup::tiers::{Action, AgeReset, LifecycleStatus, Rule, Tier, TierConfig, TierWork};
-use backup::{Records, TaskId, Work};
+use backup::Work;
+use backup::tiers::plan::Step;
+use backup::tiers::{Action, AgeReset, Tier, TierConfig, TierWork};
 use client::control::{Rpc, request_id};
 use client::records::{self, Commit};
-use client::tiers::{self, Step};
-use schedule::calendar::HOUR;
+use proto::JobId;
 use serde_json::json;
 
 /// The most steps that a task's result lists. It must fit into a record.
 const LISTED_MAX: usize = 500;
 
-/// Evaluates the rules every hour, and starts a run if they have something to do.
-pub async fn schedule(daemon: &Daemon) {
-    let mut evaluated_ms = 0;
-    loop {
-        tokio::time::sleep(TICK).await;
-        let (records, now) = (daemon.records(), daemon.now_ms());
-        let rules = records.all::<Rule>();
-        // A changed rule waits for an hour, in which its author can try it with a dry run.
-        let Some(changed_ms) =
-            rules.iter().filter(|rule| rule.value.enabled).map(|rule| rule.value.changed_ms).max()
-        else {
-            continue;
-        };
-        let run_ms = records.value::<LifecycleStatus>("").unwrap_or_default().run_ms;
-        if [changed_ms, run_ms, evaluated_ms].iter().all(|time| now.abs_diff(*time) >= HOUR) {
-            evaluated_ms = now;
-            log_failure(start_run(daemon, &records, now).await, "evaluate the lifecycle rules");
-        }
-    }
-}
-
-async fn start_run(daemon: &Daemon, records: &Records, now_ms: u64) -> Result<()> {
-    if tiers::plan(&daemon.control, None, now_ms).await?.iter().all(|step| step.obstacle.is_some()) {
-        return Ok(());
-    }
-    let commit = Commit::new()
-        .expect::<LifecycleStatus>("", records.version::<LifecycleStatus>(""))
-        .put("", &LifecycleStatus { run_ms: now_ms });
-    Ok(records::submit_with(&daemon.control, commit, vec![Work::Tier(TierWork::Lifecycle)])
-        .await
-        .map(drop)?)
+/// Returns what the enabled rules ask for now, or what only `rule` does.
+pub async fn plan(daemon: &Daemon, rule: Option<&str>) -> Result<Vec<Step>> {
+    let request = v1::PlanLifecycleRequest { rule: rule.map(String::from), later_ms: 0 };
+    Ok(daemon
+        .control
+        .call(request, Rpc::plan_lifecycle)
+        .await?
+        .steps
+        .into_iter()
+        .filter_map(Step::from_api)
+        .collect())
 }
 
 pub async fn run(job: &Job) -> Result<Outcome> {
     let daemon = &*job.daemon;
     job.step("applying the rules");
     let (mut lines, mut jobs, mut failed) = (Vec::new(), Vec::new(), 0);
-    for step in tiers::plan(&daemon.control, None, daemon.now_ms()).await? {
+    for step in plan(daemon, None).await? {
         let what = match step.action {
             Action::Move(tier) => format!("move {} to the {tier} tier by rule {}", step.object(), step.rule),
             Action::Delete => format!("delete {} by rule {}", step.object(), step.rule),
@@ -86,7 +66,7 @@ pub async fn run(job: &Job) -> Result<Outcome> {
 }
 
 /// Queues the move of an object to the cold tier, unless it is queued already.
-async fn archive(daemon: &Daemon, step: &Step) -> Result<Option<TaskId>> {
+async fn archive(daemon: &Daemon, step: &Step) -> Result<Option<JobId>> {
     let (volume, rule) = (step.volume.clone(), step.rule.clone());
     let work = match step.snapshot.clone() {
         Some(snapshot) => TierWork::ArchiveSnapshot { volume, snapshot, rule },
@@ -95,7 +75,7 @@ async fn archive(daemon: &Daemon, step: &Step) -> Result<Option<TaskId>> {
     if pending(&daemon.records()).contains(&work) {
         return Ok(None);
     }
-    Ok(Some(records::submit(&daemon.control, Work::Tier(work)).await?))
+    Ok(Commit::new().submit(&daemon.control, &Work::Tier(work)).await?.pop().map(JobId))
 }
 
 /// Takes a step that needs only a request to metad, and returns its description.

@@ -68,13 +68,13 @@ pub(crate) async fn clean_up(job: &Job, work: &TierWork, failure: Option<&Failur
     let Some(failure) = failure else { return Ok(commit) };
     Ok(commit.warning(
         event,
-        &format!("Task {} ({} {}) failed: {}", job.id(), work.kind(), work.target(), failure.summary()),
+        &format!("Job {} ({} {}) failed: {}", job.id(), work.kind(), work.target(), failure.summary()),
     ))
 }
 
 /// Starts the tasks that are due, for as long as the daemon runs.
 pub(crate) async fn schedule(daemon: &Arc<Daemon>) {
-    tokio::join!(follow::schedule(daemon), lifecycle::schedule(daemon), reconcile::schedule(daemon));
+    tokio::join!(follow::schedule(daemon), reconcile::schedule(daemon));
 }
 
 /// Returns the work of this module that is queued or running.

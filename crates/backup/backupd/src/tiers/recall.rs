@@ -1,6 +1,6 @@
 //! Brings a cold volume back, with its snapshots.
 
-use super::archive::{load, with_state};
+use super::archive::{admit, load, with_state};
 use super::cold_copy::{self, ColdCopy, ColdPins, ColdSnapshot};
 use super::held;
 use crate::repositories::{self, Repo};
@@ -11,7 +11,7 @@ use backup::labels;
 use backup::tiers::{AgeReset, COLD_HOLD, ColdState, ColdVolume, Start, Tier};
 use client::control::{Rpc, request_id};
 use client::records::Commit;
-use client::tiers::Inventory;
+
 use proto::ErrorCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -107,10 +107,7 @@ pub async fn run(job: &Job, name: &str, tier: Option<Tier>) -> Result<Outcome> {
 /// Moves the volume into a tier's pool while it is empty, which copies nothing.
 async fn move_to(job: &Job, volume: &v1::VolumeSummary, tier: Tier, bytes: u64) -> Result<()> {
     let control = &job.daemon.control;
-    let config = Inventory::fetch(control).await?.admit(tier, bytes);
-    let pool = config
-        .map_err(|cause| Error::new(ErrorCode::TIER_UNAVAILABLE, cause).fix("blockctl tier list"))?
-        .location;
+    let pool = admit(&job.daemon, tier, bytes).await?;
     if pool == volume.pool {
         return Ok(());
     }

@@ -1,11 +1,11 @@
 //! The options that select a repository, and that say how to reach one.
 
+use crate::commands::job::{self};
 use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result, exit};
-use crate::output::list;
-use backup::{RepositoryConfig, RepositorySecret, Stored};
-use client::control::Control;
-use client::records;
+use crate::error::{Failure, Result};
+use api::v1;
+use backup::RepositoryConfig;
+use client::control::{Control, Rpc, request_id};
 use repository::Repository;
 use std::path::{Path, PathBuf};
 
@@ -39,47 +39,25 @@ pub struct Choice {
 }
 
 impl Choice {
+    /// Returns the backups with this name in the repository, or all.
+    pub async fn backups(&self, control: &Control, name: Option<&str>) -> Result<v1::Backups> {
+        let request =
+            v1::ListBackupsRequest { repository: self.repository.clone(), name: name.map(String::from) };
+        Ok(control.call(request, Rpc::list_backups).await?)
+    }
+
     /// Returns the name of the repository, which exists.
     pub async fn resolve(&self, control: &Control) -> Result<String> {
-        if let Some(name) = &self.repository {
-            return Ok(fetch(control, name).await?.name);
-        }
-        let names = Vec::from_iter(
-            records::list::<RepositoryConfig>(control).await?.into_iter().map(|found| found.name),
-        );
-        match &names[..] {
-            [name] => Ok(name.clone()),
-            [] => Err(Failure::new(ErrorCode::UNKNOWN_REPOSITORY, "the cluster has no backup repository")
-                .with_exit(exit::PRECONDITION)
-                .fix("blockctl repository add NAME URL")),
-            _ => Err(Failure::new(
-                ErrorCode::UNKNOWN_REPOSITORY,
-                "the cluster has several backup repositories",
-            )
-            .with_exit(exit::USAGE)
-            .fix(format!("add --repository with one of {}", list(&names)))),
-        }
+        Ok(self.backups(control, Some("")).await?.repository)
     }
-}
 
-fn unknown(name: &str) -> Failure {
-    Failure::new(ErrorCode::UNKNOWN_REPOSITORY, format!("repository {name} does not exist"))
-        .fix("blockctl repository list")
-}
-
-/// Returns the settings of a repository.
-pub async fn fetch(control: &Control, name: &str) -> Result<Stored<RepositoryConfig>> {
-    records::get(control, name).await?.ok_or_else(|| unknown(name))
-}
-
-/// Returns the secrets of a repository that exists.
-pub async fn fetch_secret(control: &Control, name: &str) -> Result<Stored<RepositorySecret>> {
-    records::get(control, name).await?.ok_or_else(|| {
-        Failure::new(ErrorCode::UNKNOWN_REPOSITORY, format!("cannot read the key of repository {name}"))
-            .with_exit(exit::PERMISSION)
-            .cause("only administrators of the cluster can")
-            .fix("run the command as root on a host of the cluster")
-    })
+    /// Has a daemon read the list of the backups again.
+    pub async fn scan(&self, context: &Context) -> Result<()> {
+        let change = context.change("refresh the list")?;
+        let request =
+            v1::NameRequest { name: self.resolve(change.control()).await?, request_id: request_id() };
+        job::finish(&change, "", change.send(request, Rpc::scan_repository).await?).await.map(drop)
+    }
 }
 
 /// How to reach a repository, apart from its URL.
@@ -107,35 +85,26 @@ pub struct Access {
 
 impl Access {
     /// Reads the files and the environment. The key is empty if none was given.
-    pub fn load(&self, url: &str) -> Result<(RepositoryConfig, RepositorySecret)> {
-        let config = RepositoryConfig {
-            url: url.into(),
-            endpoint: self.s3_endpoint.clone(),
-            region: self.s3_region.clone(),
-            ca_pem: self.ca_file.as_deref().map(read).transpose()?,
-            allow_http: self.allow_http,
-            ..RepositoryConfig::default()
-        };
-        // Viewers of the cluster can read the URLs.
-        let has_user = |url: &String| {
-            url.split('/').nth(2).is_some_and(|host| host.contains('@')) && !url.starts_with('/')
-        };
-        if config.endpoint.iter().chain([&config.url]).any(has_user) {
-            return Err(Failure::usage("a URL must not contain credentials", "use --credentials-file"));
-        }
+    pub fn load(&self, url: &str) -> Result<v1::RepositoryAccess> {
         let key = self.key_file.as_deref().map(read).transpose()?.or_else(|| variable(KEY_VARIABLE));
         let key = key.map(|text| repository::Key::new(&text)).transpose()?;
-        let (access_key_id, secret_access_key) = match url.starts_with("s3://") {
-            true => credentials(self.credentials_file.as_deref())?,
-            false => Default::default(),
-        };
-        let key = key.map(|key| key.expose().to_owned()).unwrap_or_default();
-        Ok((config, RepositorySecret { key, access_key_id, secret_access_key }))
+        Ok(v1::RepositoryAccess {
+            url: url.into(),
+            key: key.map(|key| key.expose().to_owned()).unwrap_or_default(),
+            s3_endpoint: self.s3_endpoint.clone(),
+            s3_region: self.s3_region.clone(),
+            ca_pem: self.ca_file.as_deref().map(read).transpose()?,
+            allow_http: self.allow_http,
+            credentials: url
+                .starts_with("s3://")
+                .then(|| credentials(self.credentials_file.as_deref()))
+                .transpose()?,
+        })
     }
 }
 
 /// Returns the ID and the secret of an S3 access key, from `file` or else from the environment.
-pub fn credentials(file: Option<&Path>) -> Result<(String, String)> {
+pub fn credentials(file: Option<&Path>) -> Result<v1::S3Credentials> {
     let text = file.map(read).transpose()?;
     let value = |name: &str| {
         let found = match &text {
@@ -152,7 +121,10 @@ pub fn credentials(file: Option<&Path>) -> Result<(String, String)> {
             Failure::usage(format!("S3 needs {name}"), fix)
         })
     };
-    Ok((value("AWS_ACCESS_KEY_ID")?, value("AWS_SECRET_ACCESS_KEY")?))
+    Ok(v1::S3Credentials {
+        access_key_id: value("AWS_ACCESS_KEY_ID")?,
+        secret_access_key: value("AWS_SECRET_ACCESS_KEY")?,
+    })
 }
 
 /// A repository of the cluster, or any repository by its URL.
@@ -170,14 +142,13 @@ pub struct Source {
 impl Source {
     /// Opens the repository in this process.
     pub async fn open(&self, context: &Context) -> Result<Repository> {
-        let (config, secret) = match &self.url {
+        let (config, secret) = RepositoryConfig::from_api(match &self.url {
             Some(url) => self.access.load(url)?,
             None => {
-                let control = context.control()?;
-                let name = self.choice.resolve(&control).await?;
-                (fetch(&control, &name).await?.value, fetch_secret(&control, &name).await?.value)
+                let request = v1::ShowRepositoryAccessRequest { repository: self.choice.repository.clone() };
+                context.control()?.call(request, Rpc::show_repository_access).await?
             }
-        };
+        });
         if secret.key.is_empty() {
             return Err(Failure::usage(
                 "the repository's key is needed",

@@ -1,51 +1,24 @@
 //! `backup list`, `show` and `uri`. With a cluster, they read its catalog, which the daemons keep current.
 
 use super::access::{Choice, Source};
-use super::tasks::{self, Waiting};
 use crate::context::Context;
 use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, ago, count, details, exact_size, list, table, text_if};
-use backup::{
-    Catalog, CatalogEntry, DaemonStatus, DrillResult, Record, RepositoryStatus, Work, volume_record_name,
-};
-use client::control::Control;
-use client::records;
+use api::v1;
+use client::control::{Control, Rpc};
 use proto::text::{format_date, format_size};
-use repository::cluster::is_named;
-use serde_json::{Value, json};
+use serde_json::json;
 
-/// Returns the catalogs of all volumes in a repository.
-pub async fn catalogs(control: &Control, repository: &str) -> Result<Vec<Catalog>> {
-    let records = records::read(control, &Catalog::key(&volume_record_name(repository, ""))).await?;
-    Ok(records.all::<Catalog>().into_iter().map(|catalog| catalog.value).collect())
+/// Returns the repository's name, and its newest backup with this name.
+async fn find(control: &Control, choice: &Choice, name: &str) -> Result<(String, v1::VolumeBackup)> {
+    let v1::Backups { repository, mut backups, .. } = choice.backups(control, Some(name)).await?;
+    let missing =
+        Failure::new(ErrorCode::BACKUP_NOT_FOUND, format!("repository {repository} has no backup {name}"));
+    Ok((repository, backups.pop().ok_or(missing.fix("blockctl backup list --refresh"))?))
 }
 
-/// Returns the newest backup with this name in the catalog.
-async fn find(control: &Control, repository: &str, name: &str) -> Result<CatalogEntry> {
-    let mut backups = catalogs(control, repository).await?.into_iter().flat_map(|catalog| catalog.backups);
-    backups.rfind(|backup| is_named(backup, name)).ok_or_else(|| {
-        Failure::new(ErrorCode::BACKUP_NOT_FOUND, format!("repository {repository} has no backup {name}"))
-            .fix("blockctl backup list --refresh")
-    })
-}
-
-async fn damaged(control: &Control, repository: &str) -> Result<Vec<String>> {
-    let status = records::get::<RepositoryStatus>(control, repository).await?;
-    Ok(status.map(|status| status.value.damaged).unwrap_or_default())
-}
-
-fn to_json(backup: &CatalogEntry, damaged: &[String]) -> Value {
-    let mut json = json!(backup);
-    json["damaged"] = damaged.contains(&backup.id).into();
-    json
-}
-
-fn notes(backup: &CatalogEntry, damaged: &[String]) -> String {
-    let notes = [
-        (damaged.contains(&backup.id), "DAMAGED"),
-        (backup.pinned, "pinned"),
-        (backup.encrypted, "encrypted"),
-    ];
+fn notes(backup: &v1::VolumeBackup) -> String {
+    let notes = [(backup.damaged, "DAMAGED"), (backup.pinned, "pinned"), (backup.encrypted, "encrypted")];
     list(&Vec::from_iter(notes.into_iter().filter_map(|(applies, note)| applies.then_some(note))))
 }
 
@@ -71,36 +44,28 @@ pub struct List {
 
 impl List {
     pub async fn run(self, context: &Context) -> Result<Output> {
-        let is_wanted =
-            |backup: &CatalogEntry| self.volume.as_ref().is_none_or(|name| is_named(backup, name));
-        let (mut backups, damaged, omitted);
-        if self.source.url.is_some() {
-            (backups, damaged) =
-                repository::cluster::entries(&self.source.open(context).await?, None).await?;
-            omitted = 0;
-        } else {
-            let control = context.control()?;
-            let repository = self.source.choice.resolve(&control).await?;
-            if self.refresh {
-                let (change, work) =
-                    (context.change("refresh the list")?, Work::Scan { repository: repository.clone() });
-                tasks::run(context, &change, "backup.list/1", work, Waiting::default()).await?;
-            }
-            let mut catalogs = catalogs(&control, &repository).await?;
-            catalogs.retain(|catalog| catalog.backups.iter().any(is_wanted));
-            omitted = catalogs.iter().map(|catalog| catalog.omitted).sum::<u64>();
-            backups = catalogs.into_iter().flat_map(|catalog| catalog.backups).collect();
-            damaged = self::damaged(&control, &repository).await?;
+        if self.refresh {
+            self.source.choice.scan(context).await?;
         }
-        let unreadable =
-            Vec::from_iter(damaged.iter().filter(|id| backups.iter().all(|backup| backup.id != **id)));
-        let unreadable =
-            if self.volume.is_none() || self.source.url.is_some() { unreadable } else { Vec::new() };
-        backups.retain(is_wanted);
+        let listed = if let Some(url) = &self.source.url {
+            let (mut entries, unreadable) =
+                repository::cluster::entries(&self.source.open(context).await?, None).await?;
+            entries.retain(|backup| self.volume.as_ref().is_none_or(|name| backup.is_named(name)));
+            v1::Backups {
+                repository: url.clone(),
+                backups: entries.iter().map(|backup| backup.to_api(&[])).collect(),
+                omitted: 0,
+                unreadable,
+            }
+        } else {
+            self.source.choice.backups(&context.control()?, self.volume.as_deref()).await?
+        };
+        let json = schema::json::of(&listed);
+        let v1::Backups { backups, omitted, unreadable, .. } = listed;
         let rows = backups.iter().map(|backup| {
-            let CatalogEntry { id, volume, policy, .. } = backup.clone();
+            let v1::VolumeBackup { id, volume, policy, .. } = backup.clone();
             let [size, uploaded] = [backup.size, backup.uploaded_bytes].map(format_size);
-            [id, volume, format_date(backup.taken_ms), size, uploaded, policy, notes(backup, &damaged)]
+            [id, volume, format_date(backup.taken_ms), size, uploaded, policy, notes(backup)]
         });
         let text = table(&["BACKUP", "VOLUME", "TAKEN", "SIZE", "UPLOADED", "POLICY", "NOTES"], rows)
             + &text_if(!unreadable.is_empty(), format!("\nDamaged and unreadable: {}", list(&unreadable)))
@@ -108,12 +73,7 @@ impl List {
                 omitted > 0,
                 format!("\nNot shown: {}. To list all, use --url.", count(omitted, "older backup")),
             );
-        let backups = Value::from_iter(backups.iter().map(|backup| to_json(backup, &damaged)));
-        Ok(Output::new(
-            "backup.list/1",
-            json!({"backups": backups, "unreadable": unreadable, "omitted": omitted}),
-            text,
-        ))
+        Ok(Output::new("backup.list/2", json, text))
     }
 }
 
@@ -130,12 +90,13 @@ pub struct Show {
 impl Show {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let control = context.control()?;
-        let repository = self.choice.resolve(&control).await?;
-        let (backup, damaged) =
-            (find(&control, &repository, &self.backup).await?, damaged(&control, &repository).await?);
-        let drill =
-            records::get::<DrillResult>(&control, &volume_record_name(&repository, &backup.volume)).await?;
-        let drill = drill.map(|drill| drill.value);
+        let (repository, backup) = find(&control, &self.choice, &self.backup).await?;
+        let request = v1::ListByVolumeRequest { volume: Some(backup.volume.clone()) };
+        let drill = match control.call(request, Rpc::list_drills).await.map_err(Failure::from) {
+            // The caller is confined to a project.
+            Err(error) if error.exit == proto::exit::PERMISSION => None,
+            listed => listed?.drills.into_iter().find(|drill| drill.repository == repository),
+        };
         let text = details(&[
             ("Backup", backup.id.clone()),
             ("Repository", repository),
@@ -147,17 +108,17 @@ impl Show {
             ("Size", exact_size(backup.size)),
             ("Read", format_size(backup.read_bytes)),
             ("Uploaded", format_size(backup.uploaded_bytes)),
-            ("Notes", notes(&backup, &damaged)),
+            ("Notes", notes(&backup)),
             ("Latest drill", drill.as_ref().map(describe_drill).unwrap_or_default()),
         ]);
-        let mut json = to_json(&backup, &damaged);
-        json["drill"] = json!(drill);
-        Ok(Output::new("backup.show/1", json, text))
+        let mut json = schema::json::of(&backup);
+        json["drill"] = drill.as_ref().map(schema::json::of).into();
+        Ok(Output::new("backup.show/2", json, text))
     }
 }
 
 /// Describes a drill's result in one line.
-pub fn describe_drill(drill: &DrillResult) -> String {
+pub fn describe_drill(drill: &v1::Drill) -> String {
     match &drill.failure {
         Some(failure) => format!("FAILED {}: {failure}", ago(drill.finished_ms)),
         None => format!(
@@ -186,21 +147,17 @@ pub struct Uri {
 impl Uri {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let control = context.control()?;
-        let repository = self.choice.resolve(&control).await?;
-        let backup = find(&control, &repository, &self.backup).await?;
-        let mut daemons = records::list::<DaemonStatus>(&control).await?;
-        daemons.retain(|found| {
-            !found.value.stopped && self.node.as_ref().is_none_or(|node| *node == found.name)
-        });
+        let (repository, backup) = find(&control, &self.choice, &self.backup).await?;
+        let mut daemons = control.call(v1::ListRequest {}, Rpc::list_backup_daemons).await?.daemons;
+        daemons.retain(|found| self.node.as_ref().is_none_or(|node| *node == found.node));
         let host = platform::host_name();
-        let Some(found) = daemons.iter().find(|found| Some(&found.name) == host.as_ref()).or(daemons.first())
+        let Some(found) = daemons.iter().find(|found| Some(&found.node) == host.as_ref()).or(daemons.first())
         else {
             let message = self.node.map_or("no node runs".into(), |node| format!("node {node} does not run"));
             return Err(Failure::new(ErrorCode::NO_BACKUP_DAEMON, message + " the backup daemon")
                 .fix("on the node: systemctl enable --now blockd-backup"));
         };
-        let uri =
-            client::uri::Uri::unix(&found.value.socket, format!("{repository}/{}", backup.id)).to_string();
-        Ok(Output::new("backup.uri/1", json!({"uri": uri, "backup": backup.id, "node": found.name}), uri))
+        let uri = client::uri::Uri::unix(&found.socket, format!("{repository}/{}", backup.id)).to_string();
+        Ok(Output::new("backup.uri/1", json!({"uri": uri, "backup": backup.id, "node": found.node}), uri))
     }
 }

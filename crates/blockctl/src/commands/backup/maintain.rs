@@ -1,13 +1,13 @@
 //! `backup verify`, `prune` and `delete`.
 
 use super::access::{Choice, Source};
-use super::tasks::{self, Waiting};
-use super::{Keep, Limit, listing, with_progress};
+use super::{Keep, Limit, with_progress};
+use crate::commands::job::Waiting;
 use crate::context::Context;
 use crate::error::{Failure, Result};
 use crate::output::{Output, count, list, table, text_if};
-use backup::{PruneWork, VerifyWork, Work};
-use client::records::Commit;
+use api::v1;
+use client::control::{Rpc, request_id};
 use proto::text::format_size;
 use repository::cluster::Verification;
 use serde_json::json;
@@ -50,18 +50,22 @@ impl Verify {
             return Ok(report(&with_progress(&control, verify).await?.0));
         }
         let change = context.change(&action)?;
-        let repository = self.source.choice.resolve(change.control()).await?;
-        let work = Work::Verify(VerifyWork { repository, backup: backup.clone(), quick: *quick, bwlimit });
-        match tasks::submit(context, &change, Commit::new(), vec![work]).await? {
-            None => Ok(change.preview()),
-            Some(ids) if self.no_wait => Ok(tasks::started(&ids)),
-            Some(ids) => {
-                let result = tasks::succeed(change.control(), ids[0]).await?.result;
-                let unreadable =
-                    |_| Failure::usage("cannot read the result", "use blockctl of the cluster's release");
-                Ok(report(&serde_json::from_value(result).map_err(unreadable)?))
-            }
+        let request = v1::VerifyBackupsRequest {
+            repository: self.source.choice.repository.clone(),
+            backup: backup.clone(),
+            quick: *quick,
+            bwlimit,
+            request_id: request_id(),
+        };
+        let output = Waiting { no_wait: self.no_wait }
+            .finish(&change, "", change.send(request, Rpc::verify_backups).await?)
+            .await?;
+        if self.no_wait || context.dry_run {
+            return Ok(output);
         }
+        let unreadable =
+            |_| Failure::usage("cannot read the result", "use blockctl of the cluster's release");
+        Ok(report(&serde_json::from_value(output.json.into()).map_err(unreadable)?))
     }
 }
 
@@ -111,9 +115,7 @@ impl Prune {
         let change = match &self.volume {
             None => context.change(&action)?,
             Some(volume) => {
-                let catalog =
-                    listing::catalogs(&control, &repository).await?.into_iter().find(|c| c.volume == *volume);
-                let catalog = catalog.unwrap_or_default();
+                let catalog = self.choice.backups(&control, Some(volume)).await?;
                 let retained =
                     keep.retained(&Vec::from_iter(catalog.backups.iter().map(|backup| backup.taken_ms)));
                 let older = catalog.backups.iter().enumerate().take(catalog.backups.len().saturating_sub(1));
@@ -126,8 +128,13 @@ impl Prune {
                 context.destructive_change(&action, volume)?
             }
         };
-        let work = Work::Prune(PruneWork { repository, volume: self.volume, keep });
-        tasks::run(context, &change, "backup.prune/1", work, self.waiting).await
+        let request = v1::PruneBackupsRequest {
+            repository: Some(repository),
+            volume: self.volume,
+            keep: Some(keep.into()),
+            request_id: request_id(),
+        };
+        self.waiting.finish(&change, "backup.prune/2", change.send(request, Rpc::prune_backups).await?).await
     }
 }
 
@@ -161,16 +168,22 @@ impl Delete {
         let repository = self.choice.resolve(&control).await?;
         let mut what = list(&self.backups);
         if let Some(volume) = &self.volume {
-            let catalog =
-                listing::catalogs(&control, &repository).await?.into_iter().find(|c| c.volume == *volume);
-            let catalog =
-                catalog.ok_or_else(|| repository::Error::NoSuchBackup { backup: volume.clone() })?;
-            self.backups = catalog.backups.into_iter().map(|backup| backup.id).collect();
+            let listed = self.choice.backups(&control, Some(volume)).await?.backups.into_iter();
+            self.backups = listed.filter(|backup| backup.volume == *volume).map(|backup| backup.id).collect();
+            if self.backups.is_empty() {
+                return Err(repository::Error::NoSuchBackup { backup: volume.clone() }.into());
+            }
             what = format!("{} of {volume}", count(self.backups.len(), "backup"));
         }
         let action = format!("delete {what} from {repository}");
         let change = context.destructive_change(&action, self.volume.as_ref().unwrap_or(&repository))?;
-        let work = Work::Delete { repository, backups: self.backups };
-        tasks::run(context, &change, "backup.delete/1", work, self.waiting).await
+        let request = v1::DeleteBackupsRequest {
+            repository: Some(repository),
+            backups: self.backups,
+            request_id: request_id(),
+        };
+        self.waiting
+            .finish(&change, "backup.delete/2", change.send(request, Rpc::delete_backups).await?)
+            .await
     }
 }

@@ -1,6 +1,6 @@
 //! `blockctl backup` and `blockctl repository`.
 //!
-//! The backup daemons do the work, so most commands submit a task and follow it. Only listing, verifying and restoring
+//! The backup daemons do the work, so most commands start a job and follow it. Only listing, verifying and restoring
 //! to a file can also read a repository from this process, which needs no cluster.
 
 pub mod access;
@@ -9,20 +9,17 @@ mod maintain;
 mod policies;
 pub mod repositories;
 mod restore;
-pub mod tasks;
 
-use crate::commands::volume;
+use crate::commands::job::{self, Waiting};
 use crate::context::Context;
-use crate::error::{Failure, Result};
+use crate::error::Result;
 use crate::output::{Output, list, text_if};
 use crate::progress::Progress;
 use access::Choice;
-use backup::{BackupWork, Retention, TaskId, Work};
-use client::control::Control;
-use client::records::Commit;
-use serde_json::{Value, json};
+use api::v1;
+use backup::Retention;
+use client::control::{Rpc, request_id};
 use std::time::Duration;
-use tasks::Waiting;
 
 #[derive(clap::Subcommand, Debug)]
 #[command(infer_subcommands = true)]
@@ -38,6 +35,12 @@ pub enum Command {
     Prune(maintain::Prune),
     #[command(visible_alias = "rm")]
     Delete(maintain::Delete),
+    /// Delete a record that metad cannot read. `cluster status` names it, and backups are paused meanwhile.
+    #[command(after_help = examples!("backup discard-record backup/policy/vms"))]
+    DiscardRecord {
+        /// Key of the record.
+        key: String,
+    },
     /// Manage policies that make, expire and test backups on a schedule.
     #[command(subcommand, after_help = examples!("backup policy list"))]
     Policy(policies::Command),
@@ -55,6 +58,16 @@ impl Command {
             Command::Verify(args) => args.run(context).await,
             Command::Prune(args) => args.run(context).await,
             Command::Delete(args) => args.run(context).await,
+            Command::DiscardRecord { key } => {
+                let change = context.destructive_change(&format!("discard the record {key}"), &key)?;
+                let request = v1::NameRequest { name: key, request_id: request_id() };
+                job::finish(
+                    &change,
+                    "backup.discard-record/1",
+                    change.send(request, Rpc::discard_record).await?,
+                )
+                .await
+            }
             Command::Policy(command) => command.run(context).await,
         }
     }
@@ -141,38 +154,8 @@ pub struct Create {
 }
 
 impl Create {
-    async fn run(mut self, context: &Context) -> Result<Output> {
-        self.volumes.sort();
-        self.volumes.dedup();
-        let control = context.control()?;
-        let repository = self.choice.resolve(&control).await?;
-        let template = BackupWork {
-            repository: repository.clone(),
-            full: self.full,
-            take_over: self.take_over,
-            bwlimit: self.limit.bwlimit,
-            ..BackupWork::default()
-        };
-        let mut works = Vec::new();
-        for name in &self.volumes {
-            let (name, snapshot) =
-                name.split_once('@').map_or((&**name, None), |(name, snapshot)| (name, Some(snapshot)));
-            if self.group && snapshot.is_some() {
-                return Err(Failure::usage(
-                    "--group takes new snapshots",
-                    "give only volumes, or omit --group",
-                ));
-            }
-            volume::fetch(&control, name).await?;
-            let snapshot = snapshot.map(String::from);
-            works.push(Work::Backup(BackupWork { volumes: vec![name.into()], snapshot, ..template.clone() }));
-        }
-        if self.group && !works.is_empty() {
-            works = vec![Work::Backup(BackupWork { volumes: self.volumes.clone(), ..template })];
-        }
-        works.extend(
-            self.metadata.then(|| Work::Metadata { repository: repository.clone(), only_new_keys: false }),
-        );
+    async fn run(self, context: &Context) -> Result<Output> {
+        let repository = self.choice.resolve(&context.control()?).await?;
         let objects = Vec::from_iter(
             self.volumes.iter().map(String::as_str).chain(self.metadata.then_some("the metadata")),
         );
@@ -182,35 +165,19 @@ impl Create {
             true => context.destructive_change(&action, &repository)?,
             false => context.change(&action)?,
         };
-        match tasks::submit(context, &change, Commit::new(), works).await? {
-            None => Ok(change.preview()),
-            Some(ids) if self.waiting.no_wait => Ok(tasks::started(&ids)),
-            Some(ids) => collect_backups(&control, "backup.create/1", &ids).await,
-        }
+        let Create { volumes, metadata, group, full, take_over, limit: Limit { bwlimit }, .. } = self;
+        let request = v1::StartBackupRequest {
+            repository: Some(repository),
+            volumes,
+            group,
+            full,
+            metadata,
+            take_over,
+            bwlimit,
+            request_id: request_id(),
+        };
+        self.waiting.finish(&change, "backup.create/1", change.send(request, Rpc::start_backup).await?).await
     }
-}
-
-/// Waits for all backup tasks, and reports their backups. Fails with the first error after all have ended.
-async fn collect_backups(control: &Control, schema: &str, ids: &[TaskId]) -> Result<Output> {
-    let (mut lines, mut backups, mut errors) = (Vec::new(), Vec::new(), Vec::new());
-    for id in ids {
-        match tasks::succeed(control, *id).await {
-            Ok(task) => {
-                let made = task.result["backups"].as_array().cloned().unwrap_or_default();
-                lines.extend((!made.is_empty()).then_some(task.message));
-                backups.extend(made);
-            }
-            Err(error) => errors.push((*id, error)),
-        }
-    }
-    if let Some((_, error)) = errors.first() {
-        let failed = list(&Vec::from_iter(errors.iter().map(|(id, _)| id)));
-        return Err(error
-            .clone()
-            .cause(text_if(ids.len() > 1, format!("of {} jobs, these failed: {failed}", ids.len()))));
-    }
-    let text = if lines.is_empty() { "There was nothing to back up".into() } else { lines.join("\n") };
-    Ok(Output::new(schema, json!({"backups": Value::from(backups)}), text))
 }
 
 /// Runs an operation on a repository in this process, and reports the progress of its `control`.

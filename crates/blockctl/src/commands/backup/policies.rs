@@ -3,23 +3,18 @@
 use super::access::{self, Choice};
 use super::listing::describe_drill;
 use super::repositories::when;
-use super::tasks::{self, Waiting};
-use super::{Keep, Limit, collect_backups};
+use super::{Keep, Limit};
+use crate::commands::job::{self, Waiting};
 use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result, exit};
-use crate::output::{Output, ago, count, details, list, now_ms, table, text_if};
+use crate::error::{ErrorCode, Failure, Result};
+use crate::output::{Output, ago, count, details, list, table, text_if};
 use crate::values;
 use api::v1;
-use backup::{
-    DrillResult, Drills, Hooks, PRESETS, Policy, PolicyStatus, Records, RepositoryConfig, Retention,
-    Schedule, Stored, VolumeStatus, volume_record_name,
-};
+use backup::{PRESETS, Schedule};
 use clap::builder::PossibleValuesParser;
-use client::control::{Control, Rpc};
-use client::records::{self, Commit};
+use client::control::{Control, Rpc, request_id};
 use client::selector::Selector;
 use proto::text::{format_date, format_size};
-use serde_json::{Value, json};
 use std::time::Duration;
 
 #[derive(clap::Subcommand, Debug)]
@@ -55,43 +50,31 @@ impl Command {
     pub async fn run(self, context: &Context) -> Result<Output> {
         match self {
             Command::Create(args) => args.run(context).await,
-            Command::List => Ok(State::fetch(&context.control()?).await?.list()),
-            Command::Show { policy } => State::fetch(&context.control()?).await?.show(&policy),
-            Command::Run { policy, waiting } => run(context, &policy, waiting).await,
+            Command::List => list_policies(&context.control()?).await,
+            Command::Show { policy } => Ok(show(fetch(&context.control()?, &policy).await?)),
+            Command::Run { policy: name, waiting } => {
+                let change = context.change(&format!("run backup policy {name}"))?;
+                let request = v1::NameRequest { name, request_id: request_id() };
+                waiting
+                    .finish(
+                        &change,
+                        "backup.policy.run/1",
+                        change.send(request, Rpc::run_backup_policy).await?,
+                    )
+                    .await
+            }
             Command::Delete { policy: name } => {
-                let version = State::fetch(&context.control()?).await?.policy(&name)?.version;
+                fetch(&context.control()?, &name).await?;
                 let change = context.destructive_change(&format!("delete backup policy {name}"), &name)?;
-                let message = format!("Deleted backup policy {name}; its backups and snapshots were kept");
-                let commit = Commit::new().expect::<Policy>(&name, version).delete::<Policy>(&name);
-                let commit = commit.delete::<PolicyStatus>(&name).event("BackupPolicyDeleted", &message);
-                tasks::commit(&change, &commit).await?;
-                Ok(change.report(Output::message("backup.policy.delete/1", message)))
+                let request = v1::NameRequest { name, request_id: request_id() };
+                job::finish(
+                    &change,
+                    "backup.policy.delete/1",
+                    change.send(request, Rpc::delete_backup_policy).await?,
+                )
+                .await
             }
         }
-    }
-}
-
-async fn run(context: &Context, name: &str, waiting: Waiting) -> Result<Output> {
-    loop {
-        let state = State::fetch(&context.control()?).await?;
-        let policy = state.policy(name)?;
-        let volumes = records::selected_volumes(&policy.value, &state.volumes);
-        let change =
-            context.change(&format!("back up {} with policy {name}", count(volumes.len(), "volume")))?;
-        // Without the records of tasks, every backup gets a task that this command can follow.
-        let own = state.records.get::<PolicyStatus>(name).map(|status| {
-            (<PolicyStatus as backup::Record>::key(name), json!(status.value).to_string(), status.version)
-        });
-        let (commit, works) =
-            records::policy_run(&own.into_iter().collect(), &policy, &state.volumes, now_ms());
-        return match tasks::submit(context, &change, commit, works).await {
-            // A daemon has just started a run or a drill.
-            Err(error) if error.code == ErrorCode::RECORD_CHANGED => continue,
-            Err(error) => Err(error),
-            Ok(None) => Ok(change.preview()),
-            Ok(Some(ids)) if waiting.no_wait => Ok(tasks::started(&ids)),
-            Ok(Some(ids)) => collect_backups(change.control(), "backup.policy.run/1", &ids).await,
-        };
     }
 }
 
@@ -160,7 +143,7 @@ pub struct Create {
 }
 
 impl Create {
-    fn policy(&self, repository: String, created_ms: u64) -> Result<Policy> {
+    async fn run(self, context: &Context) -> Result<Output> {
         let preset = PRESETS.iter().find(|preset| Some(preset.name) == self.preset.as_deref());
         let schedule = self.schedule.clone().or_else(|| Schedule::parse(preset?.schedule).ok());
         let keep =
@@ -168,56 +151,33 @@ impl Create {
         let Some((schedule, keep)) = schedule.zip(keep) else {
             return Err(Failure::usage("the policy has no retention", "add --preset, or a --keep-* option"));
         };
-        let (freeze, thaw) = (self.freeze.clone(), self.thaw.clone());
-        let has_hooks = freeze.is_some() || thaw.is_some();
-        let (command, timeout_ms) = (self.drill_command.clone(), values::millis(self.drill_timeout));
-        Ok(Policy {
-            repository,
-            volumes: self.volumes.clone(),
-            selector: self.selector.clone(),
+        let change = context.change(&format!("create backup policy {}", self.name))?;
+        let spec = v1::BackupPolicySpec {
+            name: self.name,
+            volumes: self.volumes,
+            selector: self.selector,
             group: self.group,
-            schedule,
-            keep,
             keep_local: self.keep_local,
-            hooks: has_hooks.then(|| Hooks { freeze, thaw, timeout_ms: values::millis(self.hook_timeout) }),
-            drills: self.drill_schedule.clone().map(|schedule| Drills { schedule, command, timeout_ms }),
+            freeze: self.freeze,
+            thaw: self.thaw,
+            drill_command: self.drill_command,
+            repository: self.choice.repository,
+            schedule: schedule.into(),
+            keep: Some(keep.into()),
+            hook_timeout_ms: Some(values::millis(self.hook_timeout)),
+            drill_schedule: self.drill_schedule.map(String::from),
+            drill_timeout_ms: Some(values::millis(self.drill_timeout)),
             bwlimit: self.limit.bwlimit,
-            created_ms,
-        })
-    }
-
-    async fn run(&self, context: &Context) -> Result<Output> {
-        let (name, control) = (&self.name, context.control()?);
-        let (repository, state) = (self.choice.resolve(&control).await?, State::fetch(&control).await?);
-        let version = state.records.version::<Policy>(name);
-        if version != 0 && !self.replace {
-            return Err(Failure::new(
-                ErrorCode::UNKNOWN_BACKUP_POLICY,
-                format!("backup policy {name} already exists"),
-            )
-            .with_exit(exit::CONFLICT)
-            .fix("add --replace, or choose another name"));
-        }
-        let repository_version = state.records.version::<RepositoryConfig>(&repository);
-        let policy = self.policy(repository, now_ms())?;
-        let change = context.change(&format!("create backup policy {name}"))?;
-        let verb = if version == 0 { "Created" } else { "Replaced" };
-        let commit = Commit::new()
-            .expect::<RepositoryConfig>(&policy.repository, repository_version)
-            .expect::<Policy>(name, version)
-            .put(name, &policy)
-            .event("BackupPolicyCreated", &format!("{verb} backup policy {name}"));
-        tasks::commit(&change, &commit).await?;
-        let volumes = count(records::selected_volumes(&policy, &state.volumes).len(), "volume");
-        let next = policy.next_run_ms(&PolicyStatus::default()).map(format_date).unwrap_or_default();
-        let text =
-            format!("{verb} backup policy {name}, which now selects {volumes}. It next runs at {next}.");
-        Ok(change.report(Output::new("backup.policy.create/1", state.to_json(name, &policy), text)))
+        };
+        let request =
+            v1::SetBackupPolicyRequest { spec: Some(spec), replace: self.replace, request_id: request_id() };
+        job::finish(&change, "backup.policy.create/2", change.send(request, Rpc::set_backup_policy).await?)
+            .await
     }
 }
 
-fn describe_retention(keep: &Retention) -> String {
-    let Retention { last, hourly, daily, weekly, monthly, yearly } = *keep;
+fn describe_retention(keep: Option<v1::Retention>) -> String {
+    let v1::Retention { last, hourly, daily, weekly, monthly, yearly } = keep.unwrap_or_default();
     let rules = [
         ("last", last),
         ("hourly", hourly),
@@ -231,98 +191,60 @@ fn describe_retention(keep: &Retention) -> String {
     ))
 }
 
-/// The records and the volumes, from which everything about policies follows.
-struct State {
-    records: Records,
-    volumes: Vec<v1::VolumeSummary>,
+async fn fetch(control: &Control, name: &str) -> Result<v1::BackupPolicy> {
+    let mut policies =
+        control.call(v1::ListRequest {}, Rpc::list_backup_policies).await?.policies.into_iter();
+    policies.find(|policy| policy.spec.as_ref().is_some_and(|spec| spec.name == name)).ok_or_else(|| {
+        Failure::new(ErrorCode::UNKNOWN_BACKUP_POLICY, format!("backup policy {name} does not exist"))
+            .fix("blockctl backup policy list")
+    })
 }
 
-impl State {
-    async fn fetch(control: &Control) -> Result<State> {
-        let volumes = control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
-        Ok(State { records: records::read(control, backup::WATCHED).await?, volumes })
-    }
+async fn list_policies(control: &Control) -> Result<Output> {
+    let listed = control.call(v1::ListRequest {}, Rpc::list_backup_policies).await?;
+    let rows = listed.policies.iter().map(|policy| {
+        let failed = policy.selected.iter().filter(|volume| volume.failure.is_some()).count();
+        let volumes = policy.selected.len().to_string() + &text_if(failed > 0, format!(" ({failed} failed)"));
+        let spec = policy.spec.clone().unwrap_or_default();
+        [
+            spec.name,
+            spec.repository.unwrap_or_default(),
+            spec.schedule,
+            describe_retention(spec.keep),
+            volumes,
+            when(policy.last_run_ms),
+        ]
+    });
+    let text = table(&["NAME", "REPOSITORY", "SCHEDULE", "KEEP", "VOLUMES", "LAST RUN"], rows);
+    Ok(Output::new("backup.policy.list/2", schema::json::of(&listed), text))
+}
 
-    fn policy(&self, name: &str) -> Result<Stored<Policy>> {
-        self.records.get(name).ok_or_else(|| {
-            Failure::new(ErrorCode::UNKNOWN_BACKUP_POLICY, format!("backup policy {name} does not exist"))
-                .fix("blockctl backup policy list")
-        })
-    }
-
-    /// Returns each selected volume with its latest backup and drill.
-    fn results(&self, policy: &Policy) -> Vec<(String, VolumeStatus, Option<DrillResult>)> {
-        let result = |volume: String| {
-            let name = volume_record_name(&policy.repository, &volume);
-            (volume, self.records.value(&name).unwrap_or_default(), self.records.value(&name))
-        };
-        records::selected_volumes(policy, &self.volumes).into_iter().map(result).collect()
-    }
-
-    fn to_json(&self, name: &str, policy: &Policy) -> Value {
-        let status: PolicyStatus = self.records.value(name).unwrap_or_default();
-        let selected = self.results(policy).into_iter().map(|(volume, status, drill)| {
-            json!({"volume": volume, "backup": status.last, "failure": status.failure, "drill": drill})
-        });
-        let mut json = json!(policy);
-        (json["name"], json["selected"]) = (name.into(), selected.collect());
-        (json["last_run_ms"], json["next_run_ms"]) =
-            (status.run_ms.into(), policy.next_run_ms(&status).into());
-        json
-    }
-
-    fn list(&self) -> Output {
-        let policies = self.records.all::<Policy>();
-        let rows = policies.iter().map(|Stored { name, value: policy, .. }| {
-            let (status, results) =
-                (self.records.value::<PolicyStatus>(name).unwrap_or_default(), self.results(policy));
-            let failed = results.iter().filter(|(_, status, _)| status.failure.is_some()).count();
-            let volumes = results.len().to_string() + &text_if(failed > 0, format!(" ({failed} failed)"));
-            let (schedule, keep) = (policy.schedule.text().into(), describe_retention(&policy.keep));
-            [name.clone(), policy.repository.clone(), schedule, keep, volumes, when(status.run_ms)]
-        });
-        let text = table(&["NAME", "REPOSITORY", "SCHEDULE", "KEEP", "VOLUMES", "LAST RUN"], rows);
-        let json = Value::from_iter(policies.iter().map(|policy| self.to_json(&policy.name, &policy.value)));
-        Output::new("backup.policy.list/1", json!({"policies": json}), text)
-    }
-
-    fn show(&self, name: &str) -> Result<Output> {
-        let (policy, status) =
-            (self.policy(name)?.value, self.records.value::<PolicyStatus>(name).unwrap_or_default());
-        let hook =
-            |name: fn(&Hooks) -> &Option<String>| policy.hooks.as_ref().and_then(|hooks| name(hooks).clone());
-        let head = details(&[
-            ("Name", name.into()),
-            ("Repository", policy.repository.clone()),
-            ("Volumes", list(&policy.volumes)),
-            ("Selector", policy.selector.clone().unwrap_or_default()),
-            ("Group", text_if(policy.group, "yes")),
-            ("Schedule", policy.schedule.text().into()),
-            ("Keep", describe_retention(&policy.keep)),
-            ("Keep locally", count(policy.keep_local.max(1), "snapshot")),
-            ("Freeze hook", hook(|hooks| &hooks.freeze).unwrap_or_default()),
-            ("Thaw hook", hook(|hooks| &hooks.thaw).unwrap_or_default()),
-            (
-                "Drills",
-                policy.drills.as_ref().map(|drills| drills.schedule.text().into()).unwrap_or_default(),
-            ),
-            (
-                "Drill command",
-                policy.drills.as_ref().and_then(|drills| drills.command.clone()).unwrap_or_default(),
-            ),
-            (
-                "Bandwidth limit",
-                policy.bwlimit.map(|limit| format!("{}/s", format_size(limit))).unwrap_or_default(),
-            ),
-            ("Last run", when(status.run_ms)),
-            ("Next run", policy.next_run_ms(&status).map(format_date).unwrap_or_default()),
-        ]);
-        let rows = self.results(&policy).into_iter().map(|(volume, status, drill)| {
-            let backup = status.last.map(|last| ago(last.taken_ms)).unwrap_or_default();
-            let problem = status.failure.map(|failure| failure.message).unwrap_or_default();
-            [volume, backup, drill.as_ref().map(describe_drill).unwrap_or_default(), problem]
-        });
-        let text = format!("{head}\n\n{}", table(&["VOLUME", "LAST BACKUP", "LAST DRILL", "PROBLEM"], rows));
-        Ok(Output::new("backup.policy.show/1", self.to_json(name, &policy), text))
-    }
+fn show(policy: v1::BackupPolicy) -> Output {
+    let (json, spec) = (schema::json::of(&policy), policy.spec.unwrap_or_default());
+    let head = details(&[
+        ("Name", spec.name),
+        ("Repository", spec.repository.unwrap_or_default()),
+        ("Volumes", list(&spec.volumes)),
+        ("Selector", spec.selector.unwrap_or_default()),
+        ("Group", text_if(spec.group, "yes")),
+        ("Schedule", spec.schedule),
+        ("Keep", describe_retention(spec.keep)),
+        ("Keep locally", count(spec.keep_local.max(1), "snapshot")),
+        ("Freeze hook", spec.freeze.unwrap_or_default()),
+        ("Thaw hook", spec.thaw.unwrap_or_default()),
+        ("Drills", spec.drill_schedule.unwrap_or_default()),
+        ("Drill command", spec.drill_command.unwrap_or_default()),
+        (
+            "Bandwidth limit",
+            spec.bwlimit.map(|limit| format!("{}/s", format_size(limit))).unwrap_or_default(),
+        ),
+        ("Last run", when(policy.last_run_ms)),
+        ("Next run", policy.next_run_ms.map(format_date).unwrap_or_default()),
+    ]);
+    let rows = policy.selected.into_iter().map(|v1::SelectedVolume { volume, backup, failure, drill }| {
+        [Some(volume), backup.map(|backup| ago(backup.taken_ms)), drill.as_ref().map(describe_drill), failure]
+            .map(Option::unwrap_or_default)
+    });
+    let text = format!("{head}\n\n{}", table(&["VOLUME", "LAST BACKUP", "LAST DRILL", "PROBLEM"], rows));
+    Output::new("backup.policy.show/2", json, text)
 }

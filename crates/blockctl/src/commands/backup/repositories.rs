@@ -1,19 +1,15 @@
 //! `blockctl repository`: the places that receive backups.
 
 use super::access::{self, Access};
-use super::tasks;
+use crate::commands::job::{self};
 use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result, exit};
-use crate::output::{Output, ago, count, details, list, now_ms, table, text_if};
-use backup::tiers::{StandbySource, Tier, TierConfig};
-use backup::{
-    Catalog, DrillResult, Record, Records, RepositoryConfig, RepositorySecret, RepositoryStatus, Stored,
-    Task, VolumeStatus, Work,
-};
-use client::control::Control;
-use client::records::{self, Commit};
+use crate::error::{ErrorCode, Failure, Result};
+use crate::output::{Output, ago, count, details, list, table, text_if};
+use api::v1;
+use backup::Record;
+use client::control::{Control, Rpc, request_id};
 use proto::text::format_size;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::path::PathBuf;
 
 #[derive(clap::Subcommand, Debug)]
@@ -51,26 +47,33 @@ impl Command {
         match self {
             Command::Add(args) => args.run(context).await,
             Command::List => {
-                let all = Overview::fetch(&context.control()?).await?;
-                let json = json!({"repositories": Value::from_iter(all.iter().map(Overview::to_json))});
-                let header = ["NAME", "URL", "BACKUPS", "DAMAGED", "METADATA"];
-                Ok(Output::new("repository.list/1", json, table(&header, all.iter().map(Overview::row))))
+                let listed = context.control()?.call(v1::ListRequest {}, Rpc::list_repositories).await?;
+                let text = table(
+                    &["NAME", "URL", "BACKUPS", "DAMAGED", "METADATA"],
+                    listed.repositories.iter().map(row),
+                );
+                Ok(Output::new("repository.list/2", schema::json::of(&listed), text))
             }
-            Command::Show { name } => {
-                let control = context.control()?;
-                access::fetch(&control, &name).await?;
-                let overview =
-                    Overview::fetch(&control).await?.into_iter().find(|overview| overview.name == name);
-                Ok(overview.map(|overview| overview.show()).unwrap_or_default())
-            }
+            Command::Show { name } => Ok(show(fetch(&context.control()?, &name).await?)),
             Command::Set(args) => args.run(context).await,
             Command::Key { name } => {
-                let control = context.control()?;
-                access::fetch(&control, &name).await?;
-                let key = access::fetch_secret(&control, &name).await?.value.key;
+                let request = v1::ShowRepositoryAccessRequest { repository: Some(name.clone()) };
+                let key = context.control()?.call(request, Rpc::show_repository_access).await?.key;
                 Ok(Output::new("repository.key/1", json!({"repository": name, "key": key}), key))
             }
-            Command::Remove { name } => remove(context, &name).await,
+            Command::Remove { name } => {
+                fetch(&context.control()?, &name).await?;
+                let action =
+                    format!("forget repository {name} and its key, without which its backups cannot be read");
+                let change = context.destructive_change(&action, &name)?;
+                let request = v1::NameRequest { name, request_id: request_id() };
+                job::finish(
+                    &change,
+                    "repository.remove/1",
+                    change.send(request, Rpc::remove_repository).await?,
+                )
+                .await
+            }
         }
     }
 }
@@ -106,41 +109,28 @@ pub struct Add {
 
 impl Add {
     async fn run(self, context: &Context) -> Result<Output> {
-        let Add { name, url, .. } = &self;
-        let (config, mut secret) = self.access.load(url)?;
+        let Add { name, url, bwlimit, .. } = self;
+        let mut access = self.access.load(&url)?;
         let change = context.change(&format!("add repository {name} at {url}"))?;
-        if let Some(existing) = records::get::<RepositoryConfig>(change.control(), name).await? {
-            return Err(Failure::new(
-                ErrorCode::REPOSITORY_IN_USE,
-                format!("repository {name} already exists"),
-            )
-            .with_exit(exit::CONFLICT)
-            .cause(format!("it is at {}", existing.value.url))
-            .fix("choose another name"));
-        }
-        let is_new_key = secret.key.is_empty();
-        if is_new_key {
-            repository::Key::generate().expose().clone_into(&mut secret.key);
-        }
-        let commit = Commit::new()
-            .expect::<RepositoryConfig>(name, 0)
-            .put(name, &RepositoryConfig { bwlimit: self.bwlimit, added_ms: now_ms(), ..config })
-            .put(name, &secret);
-        let work = Work::Connect { repository: name.clone(), create: is_new_key || self.create };
-        let Some(ids) = tasks::submit(context, &change, commit, vec![work]).await? else {
-            return Ok(change.preview());
+        let new_key = access.key.is_empty().then(|| repository::Key::generate().expose().to_owned());
+        access.key = new_key.clone().unwrap_or(access.key);
+        let request = v1::AddRepositoryRequest {
+            name: name.clone(),
+            access: Some(access),
+            create: new_key.is_some() || self.create,
+            bwlimit,
+            request_id: request_id(),
         };
-        let task = tasks::succeed(change.control(), ids[0]).await?;
-        let warning = format!(
-            "\nIts key is:\n\n    {}\n\nStore the key outside this cluster now. If the cluster is lost, no backup can be \
-             read without it.",
-            secret.key
-        );
-        let json = json!({
-            "repository": name, "url": url, "created": task.result["created"], "backups": task.result["backups"],
-            "key": is_new_key.then_some(&secret.key),
-        });
-        Ok(Output::new("repository.add/1", json, task.message + &text_if(is_new_key, warning)))
+        let Output { json, mut text, .. } =
+            job::finish(&change, "", change.send(request, Rpc::add_repository).await?).await?;
+        if let Some(key) = &new_key {
+            text += &format!("\nIts key is:\n\n    {key}\n\n");
+            text += "Store the key outside this cluster now. If the cluster is lost, no backup can be read without it.";
+        }
+        let (created, backups) = (json.get("created"), json.get("backups"));
+        let json =
+            json!({"repository": name, "url": url, "created": created, "backups": backups, "key": new_key});
+        Ok(change.report(Output::new("repository.add/1", json, text)))
     }
 }
 
@@ -163,78 +153,16 @@ pub struct Set {
 
 impl Set {
     async fn run(self, context: &Context) -> Result<Output> {
-        let name = &self.name;
-        let change = context.change(&format!("change repository {name}"))?;
-        let Stored { value: mut config, version, .. } = access::fetch(change.control(), name).await?;
-        config.bwlimit = self.bwlimit.or(config.bwlimit).filter(|limit| *limit > 0);
-        let mut commit = Commit::new().expect::<RepositoryConfig>(name, version).put(name, &config);
-        if let Some(file) = &self.credentials_file {
-            let mut secret = access::fetch_secret(change.control(), name).await?.value;
-            (secret.access_key_id, secret.secret_access_key) = access::credentials(Some(file))?;
-            commit = commit.put(name, &secret);
-        }
-        let message = format!("Changed repository {name}");
-        tasks::commit(&change, &commit.event("RepositoryChanged", &message)).await?;
-        Ok(change.report(Output::message("repository.set/1", message)))
+        let change = context.change(&format!("change repository {}", self.name))?;
+        let credentials = self.credentials_file.map(|file| access::credentials(Some(&file))).transpose()?;
+        let request = v1::SetRepositoryRequest {
+            name: self.name,
+            credentials,
+            bwlimit: self.bwlimit,
+            request_id: request_id(),
+        };
+        job::finish(&change, "repository.set/1", change.send(request, Rpc::set_repository).await?).await
     }
-}
-
-/// Returns what still needs the repository `name`: policies, standbys, cold volumes and unfinished jobs.
-fn users(records: &Records, name: &str) -> Vec<String> {
-    let is_result = |key: &str| {
-        [VolumeStatus::PREFIX, DrillResult::PREFIX, Catalog::PREFIX].iter().any(|p| key.starts_with(p))
-    };
-    let names_it =
-        |json: &str| serde_json::from_str(json).is_ok_and(|value: Value| value["repository"] == name);
-    let others = records.iter().filter(|(key, json)| !is_result(key) && names_it(json));
-    let others = others.map(|(key, json)| match serde_json::from_str::<backup::tiers::ColdVolume>(json) {
-        Ok(cold) => format!("cold volume {}", cold.volume),
-        Err(_) => key.trim_start_matches(backup::WATCHED).replacen('/', " ", 1),
-    });
-    let is_cold = records.value::<TierConfig>(Tier::Cold.as_str()).is_some_and(|tier| tier.location == name);
-    let patterns = records.value::<StandbySource>(name).unwrap_or_default().patterns.into_iter();
-    let others = others
-        .chain(is_cold.then(|| "the cold tier".into()))
-        .chain(patterns.map(|text| format!("standby {text}")));
-    let mut tasks = records.all::<Task>();
-    tasks.retain(|task| !task.value.state.has_ended() && task.value.work.repository() == Some(name));
-    others.chain(tasks.iter().map(|task| format!("job {}", task.value.id))).collect()
-}
-
-async fn remove(context: &Context, name: &str) -> Result<Output> {
-    let control = context.control()?;
-    let (config, records) = (access::fetch(&control, name).await?, records::read(&control, "").await?);
-    let users = users(&records, name);
-    if !users.is_empty() {
-        return Err(Failure::new(ErrorCode::REPOSITORY_IN_USE, format!("repository {name} is in use"))
-            .cause(format!("it is needed by {}", list(&users)))
-            .fix("delete its policies and standbys, recall its cold volumes, unset its tier, and wait for its jobs"));
-    }
-    let action = format!("forget repository {name} and its key, without which its backups cannot be read");
-    let change = context.destructive_change(&action, name)?;
-    let message = format!("Removed repository {name}; its backups remain at {}", config.value.url);
-    let mut commit = Commit::new()
-        .expect::<RepositoryConfig>(name, config.version)
-        .delete::<RepositoryConfig>(name)
-        .delete::<RepositorySecret>(name)
-        .delete::<RepositoryStatus>(name);
-    for catalog in records.all::<Catalog>().iter().filter(|catalog| catalog.value.repository == name) {
-        commit = commit
-            .delete::<Catalog>(&catalog.name)
-            .delete::<VolumeStatus>(&catalog.name)
-            .delete::<DrillResult>(&catalog.name);
-    }
-    tasks::commit(&change, &commit.event("RepositoryRemoved", &message)).await?;
-    Ok(change.report(Output::message("repository.remove/1", message)))
-}
-
-/// The cluster's records of one repository.
-struct Overview {
-    name: String,
-    config: RepositoryConfig,
-    status: RepositoryStatus,
-    volumes: usize,
-    backups: u64,
 }
 
 /// Formats a time in the past, where 0 stands for never.
@@ -242,57 +170,36 @@ pub fn when(unix_ms: u64) -> String {
     if unix_ms == 0 { "never".into() } else { ago(unix_ms) }
 }
 
-impl Overview {
-    async fn fetch(control: &Control) -> Result<Vec<Overview>> {
-        let (records, catalogs) =
-            (records::read(control, backup::WATCHED).await?, records::list::<Catalog>(control).await?);
-        let overview = |Stored { name, value: config, .. }: Stored<RepositoryConfig>| {
-            let own =
-                || catalogs.iter().map(|catalog| &catalog.value).filter(|catalog| catalog.repository == name);
-            let volumes =
-                own().filter(|catalog| !catalog.volume.starts_with(backup::METADATA_PREFIX)).count();
-            let backups = own().map(|catalog| catalog.backups.len() as u64 + catalog.omitted).sum();
-            Overview { status: records.value(&name).unwrap_or_default(), name, config, volumes, backups }
-        };
-        Ok(records.all().into_iter().map(overview).collect())
-    }
+async fn fetch(control: &Control, name: &str) -> Result<v1::Repository> {
+    let mut all = control.call(v1::ListRequest {}, Rpc::list_repositories).await?.repositories.into_iter();
+    all.find(|repository| repository.name == name).ok_or_else(|| {
+        Failure::new(ErrorCode::UNKNOWN_REPOSITORY, format!("repository {name} does not exist"))
+            .fix("blockctl repository list")
+    })
+}
 
-    fn to_json(&self) -> Value {
-        let Overview { config, status, .. } = self;
-        json!({
-            "name": self.name, "url": config.url, "s3_endpoint": config.endpoint, "s3_region": config.region,
-            "bwlimit": config.bwlimit, "connected": config.connected, "volumes": self.volumes, "backups": self.backups,
-            "damaged": status.damaged, "metadata_ms": status.metadata_ms, "verified_ms": status.verified_ms,
-            "pruned_ms": status.pruned_ms, "metadata_error": status.metadata_failure.as_ref().map(|f| &f.message),
-        })
-    }
+fn row(repository: &v1::Repository) -> [String; 5] {
+    let v1::Repository { name, url, backups, damaged, metadata_ms, .. } = repository.clone();
+    [name, url, backups.to_string(), damaged.len().to_string(), when(metadata_ms)]
+}
 
-    fn row(&self) -> [String; 5] {
-        let (backups, damaged) = (self.backups.to_string(), self.status.damaged.len().to_string());
-        [self.name.clone(), self.config.url.clone(), backups, damaged, when(self.status.metadata_ms)]
-    }
-
-    fn show(&self) -> Output {
-        let Overview { config, status, .. } = self;
-        let failure = status
-            .metadata_failure
-            .as_ref()
-            .map(|failure| format!("; the last attempt failed: {}", failure.message));
-        let text = details(&[
-            ("Name", self.name.clone() + &text_if(!config.connected, " (not connected yet)")),
-            ("URL", config.url.clone()),
-            ("S3 endpoint", config.endpoint.clone().unwrap_or_default()),
-            ("S3 region", config.region.clone().unwrap_or_default()),
-            (
-                "Bandwidth limit",
-                config.bwlimit.map(|limit| format!("{}/s", format_size(limit))).unwrap_or_default(),
-            ),
-            ("Contents", format!("{} of {}", count(self.backups, "backup"), count(self.volumes, "volume"))),
-            ("Damaged", list(&status.damaged)),
-            ("Metadata backed up", when(status.metadata_ms) + &failure.unwrap_or_default()),
-            ("Verified", when(status.verified_ms)),
-            ("Pruned", when(status.pruned_ms)),
-        ]);
-        Output::new("repository.show/1", self.to_json(), text)
-    }
+fn show(shown: v1::Repository) -> Output {
+    let json = schema::json::of(&shown);
+    let failure = shown.metadata_failure.map(|failure| format!("; the last attempt failed: {failure}"));
+    let text = details(&[
+        ("Name", shown.name + &text_if(!shown.connected, " (not connected yet)")),
+        ("URL", shown.url),
+        ("S3 endpoint", shown.s3_endpoint.unwrap_or_default()),
+        ("S3 region", shown.s3_region.unwrap_or_default()),
+        (
+            "Bandwidth limit",
+            shown.bwlimit.map(|limit| format!("{}/s", format_size(limit))).unwrap_or_default(),
+        ),
+        ("Contents", format!("{} of {}", count(shown.backups, "backup"), count(shown.volumes, "volume"))),
+        ("Damaged", list(&shown.damaged)),
+        ("Metadata backed up", when(shown.metadata_ms) + &failure.unwrap_or_default()),
+        ("Verified", when(shown.verified_ms)),
+        ("Pruned", when(shown.pruned_ms)),
+    ]);
+    Output::new("repository.show/2", json, text)
 }

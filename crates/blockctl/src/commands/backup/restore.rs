@@ -1,16 +1,15 @@
 //! `backup restore` and `backup drill`.
 
 use super::access::{self, Choice, Source};
-use super::tasks::{self, Waiting};
 use super::{Limit, with_progress};
 use crate::change::check_creatable;
+use crate::commands::job::Waiting;
 use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result, exit};
+use crate::error::{Failure, Result};
 use crate::output::{Output, text_if};
 use crate::values;
 use api::v1;
-use backup::{DrillWork, RestoreWork, Work};
-use client::control::Rpc;
+use client::control::{Rpc, request_id};
 use proto::text::{format_date, format_size, parse_size};
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -60,27 +59,19 @@ impl Restore {
         }
         let (backup, volume) = (self.backup, self.volume.unwrap_or_default());
         let change = context.change(&format!("restore backup {backup} as volume {volume}"))?;
-        let repository = self.source.choice.resolve(change.control()).await?;
-        let volumes = change.control().call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
-        if volumes.iter().any(|existing| existing.name == volume) {
-            return Err(Failure::new(
-                ErrorCode::UNUSABLE_RESTORE_TARGET,
-                format!("volume {volume} already exists"),
-            )
-            .with_exit(exit::CONFLICT)
-            .cause("a restore never overwrites a volume")
-            .fix("restore under another name, and then rename the volumes"));
-        }
         let properties = values::unique_keys(&self.set)?.into_iter().collect();
-        let work = RestoreWork {
-            repository,
+        let request = v1::StartRestoreRequest {
+            repository: self.source.choice.repository,
             backup,
-            volume,
+            name: volume,
             size: self.size,
             properties,
             bwlimit: self.limit.bwlimit,
+            request_id: request_id(),
         };
-        tasks::run(context, &change, "backup.restore/1", Work::Restore(work), self.waiting).await
+        self.waiting
+            .finish(&change, "backup.restore/2", change.send(request, Rpc::start_restore).await?)
+            .await
     }
 
     async fn write_file(&self, context: &Context, path: &Path) -> Result<Output> {
@@ -128,13 +119,14 @@ pub struct Drill {
 impl Drill {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let change = context.change(&format!("restore backup {} into a scratch volume", self.backup))?;
-        let work = DrillWork {
-            repository: self.choice.resolve(change.control()).await?,
+        let request = v1::StartDrillRequest {
+            repository: self.choice.repository,
             backup: self.backup,
             command: self.command,
-            timeout_ms: values::millis(self.timeout),
+            timeout_ms: Some(values::millis(self.timeout)),
             bwlimit: self.limit.bwlimit,
+            request_id: request_id(),
         };
-        tasks::run(context, &change, "backup.drill/1", Work::Drill(work), self.waiting).await
+        self.waiting.finish(&change, "backup.drill/2", change.send(request, Rpc::start_drill).await?).await
     }
 }

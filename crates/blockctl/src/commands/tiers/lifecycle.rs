@@ -1,19 +1,16 @@
 //! `blockctl lifecycle`. See `docs/guides/lifecycle.md`.
 
-use super::invalid;
-use crate::commands::backup::access;
-use crate::commands::backup::tasks::{self, Waiting};
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, ago, approximate_duration, list, now_ms, table};
-use crate::values;
+use crate::commands::job::{self, Waiting};
 use api::v1;
-use backup::tiers::{Action, LIFECYCLE_EVENTS, Rule, Tier, TierWork};
-use backup::{Stored, TaskId, Work};
-use client::control::{Control, Rpc};
-use client::records::{self, Commit};
+use client::control::{Control, Rpc, request_id};
+
+use crate::commands::backup::access;
+use crate::context::Context;
+use crate::error::{Failure, Result};
+use crate::output::{Output, ago, approximate_duration, list, table};
+use crate::values;
+use backup::tiers::{Action, LIFECYCLE_EVENTS, Rule, Tier};
 use client::selector::Selector;
-use client::tiers::{self, Step};
 use proto::text::{format_size, parse_size};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -66,9 +63,18 @@ impl Command {
         match self {
             Command::Rule(RuleCommand::Set(args)) => args.run(context).await,
             Command::Rule(RuleCommand::List) => list_rules(&context.control()?).await,
-            Command::Rule(RuleCommand::Enable { name }) => change_rule(context, &name, Some(true)).await,
-            Command::Rule(RuleCommand::Disable { name }) => change_rule(context, &name, Some(false)).await,
-            Command::Rule(RuleCommand::Delete { name }) => change_rule(context, &name, None).await,
+            Command::Rule(RuleCommand::Enable { name }) => enable(context, name, true).await,
+            Command::Rule(RuleCommand::Disable { name }) => enable(context, name, false).await,
+            Command::Rule(RuleCommand::Delete { name }) => {
+                let change = context.change(&format!("delete rule {name}"))?;
+                let request = v1::NameRequest { name, request_id: request_id() };
+                job::finish(
+                    &change,
+                    "lifecycle.rule.delete/1",
+                    change.send(request, Rpc::delete_lifecycle_rule).await?,
+                )
+                .await
+            }
             Command::Run(args) => args.run(context).await,
             Command::Events { limit } => events(&context.control()?, limit).await,
         }
@@ -148,84 +154,45 @@ impl Set {
             min_bytes: self.size,
             max_accesses_per_day: self.accesses_per_day,
             action: self.to.map_or(Action::Delete, Action::Move),
-            changed_ms: now_ms(),
+            changed_ms: 0,
         };
-        let (name, description) = (&self.name, describe(&rule));
-        let refusal = |cause| {
-            invalid(format!("rule {name} is not valid"), "blockctl lifecycle rule set --help").cause(cause)
-        };
-        rule.validate().map_err(refusal)?;
+        let (name, description) = (&self.name, rule.describe());
         let action = format!("set rule {name}: {description}");
         let change = match rule.enabled && rule.action == Action::Delete {
             true => context.destructive_change(&action, name)?,
             false => context.change(&action)?,
         };
-        let message = format!("Set rule {name}: {description}");
-        tasks::commit(&change, &Commit::new().put(name, &rule).event("LifecycleRuleSet", &message)).await?;
-        Ok(change.report(Output::message("lifecycle.rule.set/1", message)))
+        let request = v1::SetLifecycleRuleRequest { rule: Some(rule.to_api(name)), request_id: request_id() };
+        job::finish(&change, "lifecycle.rule.set/1", change.send(request, Rpc::set_lifecycle_rule).await?)
+            .await
     }
 }
 
-fn objects(rule: &Rule) -> &'static str {
-    if rule.snapshots { "snapshots" } else { "volumes" }
-}
-
-/// Describes a rule in one line.
-pub fn describe(rule: &Rule) -> String {
-    let disabled = if rule.enabled { "" } else { " (disabled)" };
-    format!("{} with {} -> {}{disabled}", objects(rule), list(&rule.conditions()), rule.action)
-}
-
-async fn fetch_rule(control: &Control, name: &str) -> Result<Stored<Rule>> {
-    let missing = || {
-        Failure::new(ErrorCode::NOT_FOUND, format!("No such rule: {name}"))
-            .fix("blockctl lifecycle rule list")
-    };
-    records::get(control, name).await?.ok_or_else(missing)
-}
-
-/// Enables or disables a rule, or with `None`, deletes it.
-async fn change_rule(context: &Context, name: &str, enabled: Option<bool>) -> Result<Output> {
-    let (verb, past_tense) = match enabled {
-        Some(true) => ("enable", "Enabled"),
-        Some(false) => ("disable", "Disabled"),
-        None => ("delete", "Deleted"),
-    };
-    let (change, message) =
-        (context.change(&format!("{verb} rule {name}"))?, format!("{past_tense} rule {name}"));
-    let old = fetch_rule(change.control(), name).await?;
-    let commit = Commit::new().expect::<Rule>(name, old.version).event("LifecycleRuleSet", &message);
-    let commit = match enabled {
-        Some(enabled) => commit.put(name, &Rule { enabled, changed_ms: now_ms(), ..old.value }),
-        None => commit.delete::<Rule>(name),
-    };
-    tasks::commit(&change, &commit).await?;
-    Ok(change.report(Output::message(&format!("lifecycle.rule.{verb}/1"), message)))
+/// Enables or disables a rule.
+async fn enable(context: &Context, name: String, enabled: bool) -> Result<Output> {
+    let verb = if enabled { "enable" } else { "disable" };
+    let change = context.change(&format!("{verb} rule {name}"))?;
+    let request = v1::EnableLifecycleRuleRequest { name, enabled, request_id: request_id() };
+    job::finish(
+        &change,
+        &format!("lifecycle.rule.{verb}/1"),
+        change.send(request, Rpc::enable_lifecycle_rule).await?,
+    )
+    .await
 }
 
 async fn list_rules(control: &Control) -> Result<Output> {
-    let rules = records::list::<Rule>(control).await?;
-    let row = |Stored { name, value: rule, .. }: &Stored<Rule>| {
-        let enabled = if rule.enabled { "yes" } else { "no" };
-        [
-            name.clone(),
-            enabled.into(),
-            objects(rule).into(),
-            list(&rule.conditions()),
-            rule.action.to_string(),
-        ]
+    let listed = control.call(v1::ListRequest {}, Rpc::list_lifecycle_rules).await?;
+    let row = |rule: &v1::LifecycleRule| {
+        let (enabled, objects) =
+            (if rule.enabled { "yes" } else { "no" }, if rule.snapshots { "snapshots" } else { "volumes" });
+        let (conditions, action) = Rule::from_api(rule)
+            .map(|rule| (list(&rule.conditions()), rule.action.to_string()))
+            .unwrap_or_default();
+        [rule.name.clone(), enabled.into(), objects.into(), conditions, action]
     };
-    let to_json = |rule: &Stored<Rule>| {
-        let mut json = json!(rule.value);
-        json["name"] = rule.name.as_str().into();
-        json
-    };
-    let text = table(&["RULE", "ENABLED", "SELECTS", "CONDITIONS", "ACTION"], rules.iter().map(row));
-    Ok(Output::new(
-        "lifecycle.rule.list/1",
-        json!({"rules": Value::from_iter(rules.iter().map(to_json))}),
-        text,
-    ))
+    let text = table(&["RULE", "ENABLED", "SELECTS", "CONDITIONS", "ACTION"], listed.rules.iter().map(row));
+    Ok(Output::new("lifecycle.rule.list/2", schema::json::of(&listed), text))
 }
 
 /// Apply the rules now, or with `--dry-run`, list what they select.
@@ -247,17 +214,17 @@ impl Run {
         let change = context.change("apply the rules")?;
         let control = change.control();
         if context.dry_run {
-            if let Some(name) = &self.rule {
-                fetch_rule(control, name).await?;
-            }
-            let time = now_ms() + self.later.map_or(0, values::millis);
-            return Ok(preview(&tiers::plan(control, self.rule.as_deref(), time).await?));
+            let request =
+                v1::PlanLifecycleRequest { rule: self.rule, later_ms: self.later.map_or(0, values::millis) };
+            return Ok(preview(&control.call(request, Rpc::plan_lifecycle).await?.steps));
         } else if self.rule.is_some() || self.later.is_some() {
             return Err(Failure::usage("--rule and --in are only for a dry run", "add --dry-run"));
         }
-        let run =
-            tasks::run(context, &change, "lifecycle.run/1", Work::Tier(TierWork::Lifecycle), self.waiting)
-                .await?;
+        let request = v1::ActionRequest { request_id: request_id() };
+        let run = self
+            .waiting
+            .finish(&change, "lifecycle.run/1", change.send(request, Rpc::run_lifecycle).await?)
+            .await?;
         if self.waiting.no_wait {
             return Ok(run);
         }
@@ -266,8 +233,9 @@ impl Run {
         };
         let (mut lines, mut failed) =
             (texts("steps"), run.json.get("failed").and_then(Value::as_u64).unwrap_or(0));
-        for id in texts("jobs").iter().filter_map(|id| TaskId::parse(id)) {
-            let result = tasks::succeed(control, id).await;
+        // The first job is the run itself, and the others are the moves that it has started.
+        for id in texts("jobs").iter().skip(1) {
+            let result = job::succeed(control, job::parse_id(id)?).await;
             failed += u64::from(result.is_err());
             lines.push(result.map_or_else(
                 |error| format!("Job {id} failed: {}; {}", error.message, error.cause),
@@ -280,18 +248,20 @@ impl Run {
     }
 }
 
-fn preview(steps: &[Step]) -> Output {
-    let row = |step: &Step| {
+fn preview(steps: &[v1::LifecycleStep]) -> Output {
+    let row = |step: &v1::LifecycleStep| {
         let (age, obstacle) =
             (approximate_duration(step.age_ms / 1000), step.obstacle.clone().unwrap_or_default());
-        [step.object(), step.rule.clone(), step.action.to_string(), age, format_size(step.bytes), obstacle]
+        [
+            step.object.clone(),
+            step.rule.clone(),
+            step.action().to_string().replace('-', " "),
+            age,
+            format_size(step.bytes),
+            obstacle,
+        ]
     };
-    let to_json = |step: &Step| {
-        json!({
-            "object": step.object(), "rule": step.rule, "action": step.action.to_string(), "age_ms": step.age_ms,
-            "bytes": step.bytes, "obstacle": step.obstacle,
-        })
-    };
+
     let taken = steps.iter().filter(|step| step.obstacle.is_none()).count();
     let mut output = Output::dry_run(&format!("take {}", crate::output::count(taken, "step")));
     if !steps.is_empty() {
@@ -299,7 +269,7 @@ fn preview(steps: &[Step]) -> Output {
         output.text +=
             &table(&["OBJECT", "RULE", "ACTION", "AGE", "SIZE", "SKIPPED BECAUSE"], steps.iter().map(row));
     }
-    output.json.insert("steps".into(), Value::from_iter(steps.iter().map(to_json)));
+    output.json.insert("steps".into(), Value::from_iter(steps.iter().map(schema::json::of)));
     output
 }
 

@@ -3,23 +3,17 @@
 pub mod lifecycle;
 pub mod standby;
 
-use super::backup::access;
-use super::backup::tasks::{self, Waiting};
-use super::job;
+use crate::commands::job::{self, Waiting};
 use crate::context::Context;
 use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, now_ms, table, text_if};
+use crate::output::{Output, table, text_if};
 use api::v1;
-use backup::Work;
-use backup::tiers::{AgeReset, ColdState, Tier, TierConfig, TierWork};
+use backup::tiers::Tier;
 use client::control::{Control, Rpc, request_id};
-use client::records::Commit;
-use client::tiers::Inventory;
 use proto::names::project_of;
 use proto::text::{format_size, parse_size};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 #[derive(clap::Subcommand, Debug)]
 #[command(infer_subcommands = true)]
@@ -69,33 +63,28 @@ impl Command {
         match self {
             Command::Set(args) => args.run(context).await,
             Command::Unset { tier } => {
-                let (change, message) =
-                    (context.change(&format!("unset the {tier} tier"))?, format!("Unset the {tier} tier"));
-                tasks::commit(
-                    &change,
-                    &Commit::new().delete::<TierConfig>(tier.as_str()).event("LifecycleTierSet", &message),
-                )
-                .await?;
-                Ok(change.report(Output::message("tier.unset/1", message)))
+                let change = context.change(&format!("unset the {tier} tier"))?;
+                let request = v1::UnsetTierRequest { tier: tier.to_api().into(), request_id: request_id() };
+                job::finish(&change, "tier.unset/1", change.send(request, Rpc::unset_tier).await?).await
             }
-            Command::List { volumes: false } => Ok(list_tiers(&Inventory::fetch(&context.control()?).await?)),
-            Command::List { volumes: true } => {
-                Ok(list_volumes(&Inventory::fetch(&context.control()?).await?))
+            Command::List { volumes: false } => list_tiers(&context.control()?).await,
+            Command::List { volumes: true } => list_volumes(&context.control()?).await,
+            Command::Move { volume: name, tier, waiting } => {
+                let change = context.change(&format!("move volume {name} to the {tier} tier"))?;
+                let request =
+                    v1::MoveToTierRequest { name, tier: tier.to_api().into(), request_id: request_id() };
+                waiting.finish(&change, "tier.move/2", change.send(request, Rpc::move_to_tier).await?).await
             }
-            Command::Move { volume, tier, waiting } => move_volume(context, volume, tier, waiting).await,
-            Command::Recall { volume, abandon, waiting } => {
-                let inventory = Inventory::fetch(&context.control()?).await?;
-                if !needs_recall(&inventory, find(&inventory, &volume)?) {
-                    return Err(Failure::new(ErrorCode::NOT_COLD, format!("volume {volume} is not cold"))
-                        .fix("blockctl tier list --volumes"));
-                }
+            Command::Recall { volume: name, abandon, waiting } => {
                 let change = match abandon {
                     true => context
-                        .destructive_change(&format!("give up the cold copy of volume {volume}"), &volume)?,
-                    false => context.change(&format!("recall volume {volume}"))?,
+                        .destructive_change(&format!("give up the cold copy of volume {name}"), &name)?,
+                    false => context.change(&format!("recall volume {name}"))?,
                 };
-                let work = Work::Tier(TierWork::Recall { volume, tier: None, abandon });
-                tasks::run(context, &change, "tier.recall/1", work, waiting).await
+                let request = v1::RecallVolumeRequest { name, abandon, request_id: request_id() };
+                waiting
+                    .finish(&change, "tier.recall/2", change.send(request, Rpc::recall_volume).await?)
+                    .await
             }
         }
     }
@@ -130,164 +119,71 @@ pub fn parse_price(text: &str) -> std::result::Result<f64, &'static str> {
     price.filter(|price: &f64| price.is_finite() && *price >= 0.0).ok_or("expected a price such as 0.03")
 }
 
-/// Returns the error for settings of a tier or a rule that are not valid.
-pub fn invalid(message: String, fix: impl Into<String>) -> Failure {
-    Failure::new(ErrorCode::INVALID_TIER_OR_RULE, message).fix(fix)
-}
-
 impl Set {
     async fn run(self, context: &Context) -> Result<Output> {
         let (tier, kind) = (self.tier, self.tier.location_kind());
         let change = context.change(&format!("set the {tier} tier"))?;
-        let inventory = Inventory::fetch(change.control()).await?;
-        let old = inventory.config(tier);
-        let (given, other) =
+        let (location, other) =
             if tier == Tier::Cold { (self.repository, self.pool) } else { (self.pool, self.repository) };
-        let location = given.or(old.as_ref().map(|old| old.location.clone())).filter(|_| other.is_none());
-        let location = location.ok_or_else(|| {
-            invalid(format!("the {tier} tier is a {kind}"), format!("name it with --{kind}"))
-        })?;
-        check_location(change.control(), &inventory, tier, &location).await?;
-        let old = old.unwrap_or_default();
-        let config = TierConfig {
-            location,
-            max_bytes: self.max_size.or(old.max_bytes).filter(|max| *max > 0),
-            cost_per_gb: self.cost_per_gb.unwrap_or(old.cost_per_gb),
-        };
-        let message = format!("Set the {tier} tier to {kind} {}", config.location);
-        let commit = Commit::new()
-            .expect::<TierConfig>(tier.as_str(), inventory.records.version::<TierConfig>(tier.as_str()));
-        tasks::commit(&change, &commit.put(tier.as_str(), &config).event("LifecycleTierSet", &message))
-            .await?;
-        Ok(change.report(Output::message("tier.set/1", message)))
-    }
-}
-
-async fn check_location(control: &Control, inventory: &Inventory, tier: Tier, location: &str) -> Result<()> {
-    if tier == Tier::Cold {
-        return access::fetch(control, location).await.map(drop);
-    }
-    let other = if tier == Tier::Hot { Tier::Warm } else { Tier::Hot };
-    if control
-        .call(v1::ListPoolsRequest {}, Rpc::list_pools)
-        .await?
-        .pools
-        .iter()
-        .all(|pool| pool.name != location)
-    {
-        Err(Failure::new(ErrorCode::NOT_FOUND, format!("No such pool: {location}")).fix("blockctl pool list"))
-    } else if inventory.config(other).is_some_and(|config| config.location == location) {
-        Err(invalid(
-            format!("pool {location} is the {other} tier"),
-            format!("use another pool, or run: blockctl tier unset {other}"),
-        ))
-    } else {
-        Ok(())
-    }
-}
-
-fn find<'a>(inventory: &'a Inventory, name: &str) -> Result<&'a v1::VolumeSummary> {
-    let missing =
-        || Failure::new(ErrorCode::NOT_FOUND, format!("No such volume: {name}")).fix("blockctl volume list");
-    inventory.volumes.iter().find(|volume| volume.name == name).ok_or_else(missing)
-}
-
-fn needs_recall(inventory: &Inventory, volume: &v1::VolumeSummary) -> bool {
-    inventory.cold_copy(volume).is_some_and(|cold| cold.state != ColdState::Recalled)
-}
-
-async fn move_volume(context: &Context, name: String, tier: Tier, waiting: Waiting) -> Result<Output> {
-    let change = context.change(&format!("move volume {name} to the {tier} tier"))?;
-    let inventory = Inventory::fetch(change.control()).await?;
-    let volume = find(&inventory, &name)?;
-    let (current, bytes) = inventory.placement(volume);
-    let unavailable = |cause| Failure::new(ErrorCode::TIER_UNAVAILABLE, cause).fix("blockctl tier list");
-    let config = match inventory.config(tier) {
-        Some(config) if current == Some(tier) => config,
-        _ => inventory.admit(tier, bytes).map_err(unavailable)?,
-    };
-    if tier == Tier::Cold {
-        if let Some(detail) = client::tiers::check_unneeded(change.control(), &name).await? {
-            let fix = "detach the volume, flatten or delete its clones, and wait until none of its snapshots is protected";
-            return Err(Failure::new(ErrorCode::CANNOT_GO_COLD, format!("volume {name} cannot go cold"))
-                .cause(detail.message)
-                .fix(fix));
+        if other.is_some() {
+            return Err(Failure::new(
+                ErrorCode::INVALID_TIER_OR_RULE,
+                format!("the {tier} tier is a {kind}"),
+            )
+            .fix(format!("name it with --{kind}")));
         }
-        let work = Work::Tier(TierWork::Archive { volume: name, rule: None });
-        return tasks::run(context, &change, "tier.move/1", work, waiting).await;
-    } else if needs_recall(&inventory, volume) {
-        let work = Work::Tier(TierWork::Recall { volume: name, tier: Some(tier), abandon: false });
-        return tasks::run(context, &change, "tier.move/1", work, waiting).await;
+        let request = v1::SetTierRequest {
+            tier: tier.to_api().into(),
+            location,
+            max_bytes: self.max_size,
+            cost_per_gb: self.cost_per_gb,
+            request_id: request_id(),
+        };
+        job::finish(&change, "tier.set/1", change.send(request, Rpc::set_tier).await?).await
     }
-    let message = format!("Moving volume {name} to the {tier} tier (pool {})", config.location);
-    let request = v1::MoveVolumeRequest {
-        name: name.clone(),
-        pool: config.location,
-        request_id: request_id(),
-        ..Default::default()
+}
+
+async fn list_tiers(control: &Control) -> Result<Output> {
+    let listed = control.call(v1::ListRequest {}, Rpc::list_tiers).await?;
+    let row = |tier: &v1::Tier| {
+        [
+            tier.tier().to_string(),
+            format!("{} {}", Tier::from_api(tier.tier()).map_or("", Tier::location_kind), tier.location),
+            tier.volumes.to_string(),
+            format_size(tier.used_bytes),
+            tier.max_bytes.map(format_size).unwrap_or_default(),
+            tier.cost_per_gb.to_string(),
+            format!("{:.2}", tier.cost_per_month),
+        ]
     };
-    // This goes first, so that no rule undoes the move.
-    let reset = Commit::new().put(&volume.id.to_string(), &AgeReset(now_ms()));
-    tasks::commit(&change, &reset).await?;
-    let Some(response) = change.send(request, Rpc::move_volume).await? else { return Ok(change.preview()) };
-    tasks::commit(&change, &Commit::new().event("LifecycleMoved", &message)).await?;
-    match response.job {
-        Some(job) if waiting.no_wait => Ok(job::started("tier.move/1", &job)),
-        Some(job) => job::wait(change.control(), job.id, Duration::MAX).await,
-        None => Ok(Output::message("tier.move/1", format!("Volume {name} is in the {tier} tier"))),
-    }
+    let text = table(
+        &["TIER", "LOCATION", "VOLUMES", "USED", "MAXIMUM", "COST/GB", "COST/MONTH"],
+        listed.tiers.iter().map(row),
+    );
+    Ok(Output::new("tier.list/2", schema::json::of(&listed), text))
 }
 
-fn list_tiers(inventory: &Inventory) -> Output {
-    let (mut rows, mut json) = (Vec::new(), Vec::new());
-    for (tier, config) in Tier::ALL.into_iter().filter_map(|tier| Some((tier, inventory.config(tier)?))) {
-        let (volumes, bytes) = inventory.usage(tier);
-        json.push(json!({
-            "tier": tier, "location": config.location, "volumes": volumes, "used_bytes": bytes,
-            "max_bytes": config.max_bytes, "cost_per_gb": config.cost_per_gb, "cost": config.cost(bytes),
-        }));
-        rows.push([
-            tier.to_string(),
-            format!("{} {}", tier.location_kind(), config.location),
-            volumes.to_string(),
-            format_size(bytes),
-            config.max_bytes.map(format_size).unwrap_or_default(),
-            config.cost_per_gb.to_string(),
-            format!("{:.2}", config.cost(bytes)),
-        ]);
-    }
-    let text = table(&["TIER", "LOCATION", "VOLUMES", "USED", "MAXIMUM", "COST/GB", "COST/MONTH"], rows);
-    Output::new("tier.list/1", json!({"tiers": json}), text)
-}
-
-fn list_volumes(inventory: &Inventory) -> Output {
-    let (mut rows, mut json, mut volumes) = (Vec::new(), Vec::new(), Vec::from_iter(&inventory.volumes));
-    volumes.sort_by_key(|volume| &volume.name);
-    for volume in volumes {
-        let (tier, bytes) = inventory.placement(volume);
-        let state =
-            inventory.cold_copy(volume).map(|cold| cold.state).filter(|state| *state != ColdState::Recalled);
-        let last_used_ms = volume.usage.as_ref().map(|usage| usage.last_used_ms).filter(|time| *time != 0);
-        json.push(json!({
-            "volume": volume.name, "tier": tier, "pool": volume.pool, "used_bytes": bytes, "cold_state": state,
-            "last_used_ms": last_used_ms, "attached": volume.attached_node != 0,
-        }));
-        let last_used =
-            if volume.attached_node != 0 { Some("now".into()) } else { last_used_ms.map(crate::output::ago) };
-        rows.push([
-            volume.name.clone(),
-            tier.map(|tier| tier.to_string()).unwrap_or_default(),
+async fn list_volumes(control: &Control) -> Result<Output> {
+    let listed = control.call(v1::ListByVolumeRequest::default(), Rpc::list_volume_tiers).await?;
+    let row = |volume: &v1::VolumeTier| {
+        let last_used = if volume.attached {
+            "now".into()
+        } else {
+            text_if(volume.last_used_ms != 0, crate::output::ago(volume.last_used_ms))
+        };
+        let is_notable = !matches!(volume.cold_state(), v1::ColdState::Unspecified | v1::ColdState::Cold);
+        [
+            volume.volume.clone(),
+            text_if(volume.tier() != v1::TierLevel::Unspecified, volume.tier().to_string()),
             volume.pool.clone(),
-            format_size(bytes),
-            last_used.unwrap_or_default(),
-            state
-                .filter(|state| *state != ColdState::Cold)
-                .map(|state| state.as_str().into())
-                .unwrap_or_default(),
-        ]);
-    }
-    let text = table(&["VOLUME", "TIER", "POOL", "USED", "LAST USED", "NOTE"], rows);
-    Output::new("tier.volumes/1", json!({"volumes": json}), text)
+            format_size(volume.used_bytes),
+            last_used,
+            text_if(is_notable, volume.cold_state().to_string()),
+        ]
+    };
+    let text =
+        table(&["VOLUME", "TIER", "POOL", "USED", "LAST USED", "NOTE"], listed.volumes.iter().map(row));
+    Ok(Output::new("tier.volumes/1", schema::json::of(&listed), text))
 }
 
 /// Report the monthly cost of each project's volumes.
@@ -303,17 +199,21 @@ type Amounts = [u64; 4];
 
 impl Cost {
     pub async fn run(self, context: &Context) -> Result<Output> {
-        let inventory = Inventory::fetch(&context.control()?).await?;
+        let control = context.control()?;
+        let tiers = control.call(v1::ListRequest {}, Rpc::list_tiers).await?.tiers;
+        let volumes = control.call(v1::ListByVolumeRequest::default(), Rpc::list_volume_tiers).await?.volumes;
         let (mut projects, mut total) = (BTreeMap::<Option<&str>, Amounts>::new(), Amounts::default());
-        for volume in &inventory.volumes {
-            let (tier, bytes) = inventory.placement(volume);
+        for volume in &volumes {
+            let (tier, bytes) = (Tier::from_api(volume.tier()), volume.used_bytes);
             let column = Tier::ALL.iter().position(|each| Some(*each) == tier).unwrap_or(Tier::ALL.len());
-            projects.entry(project_of(&volume.name)).or_default()[column] += bytes;
+            projects.entry(project_of(&volume.volume)).or_default()[column] += bytes;
             total[column] += bytes;
         }
-        let configs = Tier::ALL.map(|tier| inventory.config(tier).unwrap_or_default());
+        let prices = Tier::ALL.map(|tier| {
+            tiers.iter().find(|set| set.tier() == tier.to_api()).map_or(0.0, |set| set.cost_per_gb)
+        });
         let cost = |amounts: &Amounts| {
-            configs.iter().zip(amounts).map(|(config, bytes)| config.cost(*bytes)).sum::<f64>()
+            prices.iter().zip(amounts).map(|(price, bytes)| *bytes as f64 / 1e9 * price).sum::<f64>()
         };
         let row = |(name, amounts): (&str, &Amounts)| {
             let sizes = amounts.map(|bytes| text_if(bytes > 0, format_size(bytes)));

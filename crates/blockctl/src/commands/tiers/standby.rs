@@ -1,22 +1,18 @@
 //! `blockctl standby`. See `docs/guides/disaster-recovery.md`.
 
-use crate::change::Change;
 use crate::commands::backup::access::Choice;
-use crate::commands::backup::listing::catalogs;
-use crate::commands::backup::tasks::{self, Waiting};
+use crate::commands::job::{self, Waiting};
+use api::v1;
+use client::control::{Control, Rpc, request_id};
+
 use crate::commands::volume::select::describe;
 use crate::context::Context;
 use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, ago, approximate_duration, list, now_ms, table, text_if};
+use crate::output::{Output, ago, approximate_duration, list, table, text_if};
 use crate::values;
-use api::v1;
-use backup::tiers::{Standby, StandbySource, TierWork, is_pattern};
-use backup::{Records, Stored, Task, Work, matches_pattern};
-use client::control::{Control, Rpc};
-use client::records::{self, Commit};
+use backup::matches_pattern;
+use backup::tiers::is_pattern;
 use proto::text::format_date;
-use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 #[derive(clap::Subcommand, Debug)]
@@ -72,7 +68,7 @@ impl Command {
 #[command(after_help = examples!("standby add db db-wal", "standby add 'vm-*' --max-lag 26h --no-wait"))]
 pub struct Add {
     /// Names of volumes, or patterns in which * stands for any text and ? for any character.
-    #[arg(value_name = "VOLUME", required = true, value_parser = parse_name)]
+    #[arg(value_name = "VOLUME", required = true)]
     names: Vec<String>,
     /// Lag above which the cluster warns [default: 45m]
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
@@ -86,184 +82,51 @@ pub struct Add {
     waiting: Waiting,
 }
 
-fn parse_name(text: &str) -> std::result::Result<String, &'static str> {
-    let is_valid = !text.is_empty()
-        && !text.starts_with(['-', '.'])
-        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./*?".contains(&byte));
-    is_valid.then(|| text.to_owned()).ok_or("expected the name of a volume, optionally with * and ?")
-}
-
 impl Add {
-    /// Returns the named volumes, and those in the repository that match a pattern.
-    async fn expand(&self, context: &Context, repository: &str) -> Result<BTreeSet<String>> {
-        let (patterns, mut names): (BTreeSet<_>, BTreeSet<_>) =
-            self.names.iter().cloned().partition(|name| is_pattern(name));
-        if !patterns.is_empty() {
-            let (change, scan) = (context.change("")?, Work::Scan { repository: repository.into() });
-            tasks::run(context, &change, "", scan, Waiting::default()).await?;
-            let source = StandbySource { patterns, ..StandbySource::default() };
-            let found =
-                catalogs(change.control(), repository).await?.into_iter().map(|catalog| catalog.volume);
-            names.extend(found.filter(|name| source.selects(name)));
-        }
-        Ok(names)
-    }
-
-    fn source(&self, records: &Records, repository: &str) -> StandbySource {
-        let mut source: StandbySource = records.value(repository).unwrap_or_default();
-        let patterns = Vec::from_iter(self.names.iter().filter(|name| is_pattern(name)).cloned());
-        source.excluded.retain(|name| !self.names.iter().any(|pattern| matches_pattern(pattern, name)));
-        source.interval_ms = self.interval.map_or(source.interval_ms, values::millis);
-        if !patterns.is_empty() {
-            source.max_lag_ms = self.max_lag.map_or(source.max_lag_ms, values::millis);
-        }
-        source.patterns.extend(patterns);
-        source
-    }
-
     async fn run(self, context: &Context) -> Result<Output> {
-        let control = context.control()?;
-        let repository = self.choice.resolve(&control).await?;
-        let names = self.expand(context, &repository).await?;
-        let records = records::read(&control, backup::WATCHED).await?;
-        let volumes = control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
-        let source = self.source(&records, &repository);
-        let mut commit = Commit::new()
-            .expect::<StandbySource>(&repository, records.version::<StandbySource>(&repository))
-            .put(&repository, &source);
-        let mut existing = Vec::new();
-        for name in &names {
-            let refusal = |cause: String| {
-                Failure::new(ErrorCode::CANNOT_BE_STANDBY, format!("volume {name} cannot be a standby"))
-                    .cause(cause)
-            };
-            let volume = volumes.iter().find(|volume| volume.name == *name);
-            let mut standby = match records.value::<Standby>(name) {
-                Some(old) if old.repository != repository => {
-                    return Err(refusal(format!("it follows {}", old.repository))
-                        .fix(format!("blockctl standby remove {name}")));
-                }
-                Some(old) => old,
-                None if volume.is_some_and(|volume| volume.attached_node != 0) => {
-                    return Err(refusal("it is attached".into()).fix("stop its guest"));
-                }
-                None => {
-                    existing.extend(volume.map(|_| name.clone()));
-                    let (volume_id, max_lag_ms) = (volume.map_or(0, |volume| volume.id), source.max_lag_ms);
-                    Standby {
-                        repository: repository.clone(),
-                        volume_id,
-                        added_ms: now_ms(),
-                        max_lag_ms,
-                        ..Standby::default()
-                    }
-                }
-            };
-            standby.max_lag_ms = self.max_lag.map_or(standby.max_lag_ms, values::millis);
-            commit = commit.expect::<Standby>(name, records.version::<Standby>(name)).put(name, &standby);
+        if self.names.iter().any(|name| is_pattern(name)) {
+            self.choice.scan(context).await?;
         }
+        let control = context.control()?;
+        let v1::Backups { repository, backups, .. } = self.choice.backups(&control, None).await?;
+        let standbys = control.call(v1::ListRequest {}, Rpc::list_standbys).await?.standbys;
+        let is_selected = |name: &String| {
+            self.names.contains(name)
+                || (matches(&self.names, name) && backups.iter().any(|backup| backup.volume == *name))
+        };
+        let volumes = control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
+        let mut replace = Vec::from_iter(volumes.into_iter().map(|volume| volume.name).filter(is_selected));
+        replace.retain(|name| standbys.iter().all(|standby| standby.volume != *name));
         let action = format!("keep {} current from {repository}", list(&self.names));
-        let change = if existing.is_empty() {
+        let change = if replace.is_empty() {
             context.change(&action)?
         } else {
-            let (objects, word) = describe(&existing);
+            let (objects, word) = describe(&replace);
             let action =
                 format!("{action}, and replace the contents of {objects} after keeping them in a snapshot");
             context.destructive_change(&action, &word)?
         };
-        let commit =
-            commit.event("StandbyAdded", &format!("Keeping {} current from {repository}", list(&self.names)));
-        let works = Vec::from_iter(
-            (!names.is_empty()).then(|| TierWork::Sync { repository, volumes: Vec::from_iter(names) }),
-        );
-        let mut output = run_tasks(context, &change, "standby.add/1", (commit, works), self.waiting).await?;
-        if output.text.is_empty() {
-            output.text = "No backup matches yet. The standbys will appear by themselves".into();
-        }
-        Ok(output)
+        let request = v1::AddStandbysRequest {
+            repository: Some(repository),
+            names: self.names,
+            replace,
+            max_lag_ms: self.max_lag.map(values::millis),
+            interval_ms: self.interval.map(values::millis),
+            request_id: request_id(),
+        };
+        self.waiting.finish(&change, "standby.add/2", change.send(request, Rpc::add_standbys).await?).await
     }
 }
 
-/// Runs tasks on standbys, and joins their results. Fails with the first error after all have ended.
-async fn run_tasks(
-    context: &Context,
-    change: &Change,
-    schema: &str,
-    (commit, works): (Commit, Vec<TierWork>),
-    waiting: Waiting,
-) -> Result<Output> {
-    let Some(ids) =
-        tasks::submit(context, change, commit, works.into_iter().map(Work::Tier).collect()).await?
-    else {
-        return Ok(change.preview());
-    };
-    if waiting.no_wait && !ids.is_empty() {
-        return Ok(tasks::started(&ids));
-    }
-    let mut results = Vec::new();
-    for id in ids {
-        results.push(tasks::succeed(change.control(), id).await);
-    }
-    let done: Vec<Task> = results.into_iter().collect::<Result<_>>()?;
-    let all = |key: &str| {
-        Value::from_iter(done.iter().filter_map(|task| task.result[key].as_array()).flatten().cloned())
-    };
-    let json = json!({"standbys": all("standbys"), "safety_snapshots": all("safety_snapshots")});
-    Ok(Output::new(schema, json, Vec::from_iter(done.iter().map(|task| task.message.as_str())).join("\n")))
-}
-
-/// Returns the standbys that match `names`, or all if there are none. Each name must match one.
-fn select(records: &Records, names: &[String]) -> Result<Vec<Stored<Standby>>> {
-    let mut standbys = records.all::<Standby>();
-    let unknown =
-        names.iter().find(|name| !standbys.iter().any(|standby| matches_pattern(name, &standby.name)));
-    if unknown.is_some() || standbys.is_empty() {
-        let message =
-            unknown.map_or("the cluster has no standbys".into(), |name| format!("no standby matches {name}"));
-        return Err(Failure::new(ErrorCode::NOT_A_STANDBY, message).fix("blockctl standby list"));
-    }
-    standbys
-        .retain(|standby| names.is_empty() || names.iter().any(|name| matches_pattern(name, &standby.name)));
-    Ok(standbys)
-}
-
-fn by_repository(standbys: &[Stored<Standby>]) -> BTreeMap<String, Vec<String>> {
-    let mut names = BTreeMap::<_, Vec<_>>::new();
-    for standby in standbys {
-        names.entry(standby.value.repository.clone()).or_default().push(standby.name.clone());
-    }
-    names
+fn matches(patterns: &[String], name: &str) -> bool {
+    patterns.iter().any(|pattern| matches_pattern(pattern, name))
 }
 
 async fn sync(context: &Context, names: &[String], waiting: Waiting) -> Result<Output> {
-    let records = records::read(&context.control()?, backup::WATCHED).await?;
-    let (selected, mut standbys) = (select(&records, names)?, records.all::<Standby>());
-    let group =
-        |standby: &Stored<Standby>| standby.value.point.as_ref().and_then(|point| point.group.clone());
-    let is_related = |a: &Stored<Standby>, b: &Stored<Standby>| {
-        a.name == b.name || (group(a).is_some() && group(a) == group(b))
-    };
-    standbys.retain(|standby| selected.iter().any(|other| is_related(standby, other)));
-    let change = context
-        .change(&format!("update {}", list(&Vec::from_iter(standbys.iter().map(|found| &found.name)))))?;
-    let works = by_repository(&standbys)
-        .into_iter()
-        .map(|(repository, volumes)| TierWork::Sync { repository, volumes });
-    run_tasks(context, &change, "standby.sync/1", (Commit::new(), works.collect()), waiting).await
-}
-
-/// Cancels the updates of these standbys, which may be waiting for a repository that is unreachable.
-async fn cancel_updates(context: &Context, control: &Control, names: &[String]) -> Result<()> {
-    for task in records::list::<Task>(control).await?.iter().filter(|_| !context.dry_run) {
-        if let Work::Tier(work @ (TierWork::Sync { .. } | TierWork::Promote { offline: false, .. })) =
-            &task.value.work
-            && !task.value.state.has_ended()
-            && work.volumes().iter().any(|name| names.contains(name))
-        {
-            records::cancel(control, task.value.id).await?;
-        }
-    }
-    Ok(())
+    let names = if names.is_empty() { &["*".into()] } else { names };
+    let change = context.change(&format!("update the standbys {}", list(names)))?;
+    let request = v1::StandbysRequest { names: names.to_vec(), request_id: request_id() };
+    waiting.finish(&change, "standby.sync/1", change.send(request, Rpc::sync_standbys).await?).await
 }
 
 /// Fail over: take standbys over from the other cluster, and make them writable.
@@ -293,91 +156,62 @@ impl Promote {
     async fn run(self, context: &Context) -> Result<Output> {
         let Promote { offline, latest, .. } = self;
         let control = context.control()?;
-        let standbys = select(&records::read(&control, backup::WATCHED).await?, &self.names)?;
-        let names = Vec::from_iter(standbys.iter().map(|standby| standby.name.clone()));
+        let patterns = if self.all { vec!["*".into()] } else { self.names };
+        let standbys = control.call(v1::ListRequest {}, Rpc::list_standbys).await?.standbys.into_iter();
+        // The request names the standbys that the user confirms, even if more appear meanwhile.
+        let names =
+            Vec::from_iter(standbys.map(|standby| standby.volume).filter(|name| matches(&patterns, name)));
+        if let Some(pattern) =
+            patterns.iter().find(|pattern| !names.iter().any(|name| matches_pattern(pattern, name)))
+        {
+            return Err(Failure::new(ErrorCode::NOT_A_STANDBY, format!("no standby matches {pattern}"))
+                .fix("blockctl standby list"));
+        }
         let (objects, word) = describe(&names);
         let consequence = match offline {
             true => "without any backup that has not been applied yet",
             false => "and refuse further backups from the other cluster",
         };
         let change = context.destructive_change(&format!("make {objects} writable, {consequence}"), &word)?;
-        if offline {
-            cancel_updates(context, &control, &names).await?;
-        }
-        let promote = |(repository, volumes)| TierWork::Promote { repository, volumes, offline, latest };
-        let works = by_repository(&standbys).into_iter().map(promote).collect();
-        run_tasks(context, &change, "standby.promote/1", (Commit::new(), works), self.waiting).await
+        let request = v1::PromoteStandbysRequest { names, offline, latest, request_id: request_id() };
+        self.waiting
+            .finish(&change, "standby.promote/1", change.send(request, Rpc::promote_standbys).await?)
+            .await
     }
 }
 
 async fn remove(context: &Context, names: &[String]) -> Result<Output> {
     let change = context.change(&format!("stop updating {}", list(names)))?;
-    let records = records::read(change.control(), backup::WATCHED).await?;
-    let (mut commit, mut removed) = (Commit::new(), Vec::new());
-    for Stored { name, value: mut source, version } in records.all::<StandbySource>() {
-        removed.extend(source.patterns.extract_if(.., |pattern| names.contains(pattern)));
-        let patterns = source.patterns.clone();
-        source.excluded.retain(|name| patterns.iter().any(|pattern| matches_pattern(pattern, name)));
-        commit = commit.expect::<StandbySource>(&name, version).put(&name, &source);
-    }
-    let mut volumes = BTreeSet::new();
-    for name in names {
-        match select(&records, std::slice::from_ref(name)) {
-            Err(_) if removed.contains(name) => {}
-            standbys => volumes.extend(standbys?.into_iter().map(|standby| standby.name)),
-        }
-    }
-    let volumes = Vec::from_iter(volumes);
-    cancel_updates(context, change.control(), &volumes).await?;
-    let works = Vec::from_iter((!volumes.is_empty()).then_some(TierWork::RemoveStandbys { volumes }));
-    let mut output =
-        run_tasks(context, &change, "standby.remove/1", (commit, works), Waiting::default()).await?;
-    if !context.dry_run {
-        output.text = removed
-            .iter()
-            .map(|pattern| format!("Removed pattern {pattern}\n"))
-            .chain([output.text])
-            .collect();
-    }
-    Ok(output)
+    let request = v1::StandbysRequest { names: names.to_vec(), request_id: request_id() };
+    job::finish(&change, "standby.remove/2", change.send(request, Rpc::remove_standbys).await?).await
 }
 
 async fn list_standbys(control: &Control) -> Result<Output> {
-    let (records, now) = (records::read(control, backup::WATCHED).await?, now_ms());
-    let (standbys, sources) = (records.all::<Standby>(), records.all::<StandbySource>());
-    let row = |Stored { name, value, .. }: &Stored<Standby>| {
-        let point = value.point.as_ref();
+    let listed = control.call(v1::ListRequest {}, Rpc::list_standbys).await?;
+    let row = |standby: &v1::Standby| {
         [
-            name.clone(),
-            value.repository.clone(),
-            value.state(now).into(),
-            point.map(|_| approximate_duration(value.lag_ms(now) / 1000)).unwrap_or_default(),
-            point.map(|point| format_date(point.taken_ms)).unwrap_or_default(),
-            point.map(|point| point.cluster.clone()).unwrap_or_default(),
-            point.map(|point| ago(point.synced_ms)).unwrap_or_default(),
+            standby.volume.clone(),
+            standby.repository.clone(),
+            standby.state().to_string(),
+            text_if(standby.backup.is_some(), approximate_duration(standby.lag_ms / 1000)),
+            standby.taken_ms.map(format_date).unwrap_or_default(),
+            standby.cluster().into(),
+            standby.synced_ms.map(ago).unwrap_or_default(),
         ]
     };
     let mut text = table(
         &["VOLUME", "REPOSITORY", "STATE", "LAG", "DATA FROM", "CLUSTER", "UPDATED"],
-        standbys.iter().map(row),
+        listed.standbys.iter().map(row),
     );
-    for Stored { name, value, .. } in &standbys {
-        text.extend(value.failure.iter().map(|failure| format!("\n{name}: {}", failure.message)));
+    for v1::Standby { volume, failure, .. } in &listed.standbys {
+        text.extend(failure.iter().map(|failure| format!("\n{volume}: {failure}")));
     }
-    for Stored { name, value, .. } in sources.iter().filter(|source| !source.value.patterns.is_empty()) {
-        let [patterns, excluded] =
-            [&value.patterns, &value.excluded].map(|names| list(&Vec::from_iter(names)));
-        let except = text_if(!excluded.is_empty(), format!(", except {excluded}"));
-        text += &format!("\nNew volumes in {name} get a standby if they match {patterns}{except}");
+    for v1::StandbySource { repository, patterns, excluded, .. } in
+        listed.sources.iter().filter(|source| !source.patterns.is_empty())
+    {
+        let except = text_if(!excluded.is_empty(), format!(", except {}", list(excluded)));
+        text +=
+            &format!("\nNew volumes in {repository} get a standby if they match {}{except}", list(patterns));
     }
-    let to_json = |Stored { name, value, .. }: &Stored<Standby>| {
-        json!({
-            "volume": name, "repository": value.repository, "state": value.state(now), "point": value.point,
-            "lag_seconds": value.lag_ms(now) / 1000, "max_lag_seconds": value.max_lag_ms / 1000,
-            "failure": value.failure.as_ref().map(|failure| &failure.message),
-        })
-    };
-    let sources = Value::from_iter(sources.iter().map(|source| (&source.name, json!(source.value))));
-    let json = json!({"standbys": Value::from_iter(standbys.iter().map(to_json)), "repositories": sources});
-    Ok(Output::new("standby.list/1", json, text))
+    Ok(Output::new("standby.list/2", schema::json::of(&listed), text))
 }

@@ -7,16 +7,14 @@ use super::show::fault_text;
 use super::verify::Verify;
 use super::{fetch, wait_until_ready};
 use crate::change::Change;
-use crate::commands::backup::tasks::{self, Waiting};
+use crate::commands::job::{self};
 use crate::commands::snapshot::{SEAL_TIMEOUT, time_suffix};
 use crate::context::Context;
 use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::output::{Format, Output, ago, count, list, table, text_if};
 use crate::values::SnapshotName;
 use api::v1;
-use backup::{Catalog, RepositoryStatus, RestoreWork, Work};
-use client::control::{Control, ControlError, Rpc, request_id};
-use client::records;
+use client::control::{Control, Rpc, request_id};
 use proto::text::format_date;
 use serde::Serialize;
 use serde_json::json;
@@ -116,22 +114,22 @@ async fn diagnose_missing(control: &Control, name: &str) -> Result<Vec<String>> 
 /// Returns the usable snapshots and backups of a volume, newest first.
 async fn points(control: &Control, name: &str, volume: Option<&v1::Volume>) -> Result<Vec<Point>> {
     let mut points = Vec::new();
-    let catalogs = match records::list::<Catalog>(control).await {
-        // The caller is confined to a project.
-        Err(ControlError::Refused(_)) => Vec::new(),
-        catalogs => catalogs?,
-    };
-    for catalog in catalogs.into_iter().map(|catalog| catalog.value).filter(|catalog| catalog.volume == name)
-    {
-        let status = records::get::<RepositoryStatus>(control, &catalog.repository).await?;
-        let damaged = status.map(|status| status.value.damaged).unwrap_or_default();
+    let repositories =
+        match control.call(v1::ListRequest {}, Rpc::list_repositories).await.map_err(Failure::from) {
+            // The caller is confined to a project.
+            Err(error) if error.exit == exit::PERMISSION => Vec::new(),
+            listed => listed?.repositories,
+        };
+    for repository in repositories {
+        let request = v1::ListBackupsRequest { repository: Some(repository.name), name: Some(name.into()) };
+        let catalog = control.call(request, Rpc::list_backups).await?;
         // The catalog is ordered by the age of the contents, which for a recalled snapshot exceeds that of the snapshot.
         let (mut backups, mut limit_ms) = (catalog.backups, u64::MAX);
         for backup in backups.iter_mut().rev() {
             limit_ms = limit_ms.min(backup.taken_ms);
             backup.taken_ms = limit_ms;
         }
-        for backup in backups.into_iter().filter(|backup| !damaged.contains(&backup.id)) {
+        for backup in backups.into_iter().filter(|backup| !backup.damaged) {
             points.push(Point {
                 name: backup.id,
                 repository: Some(catalog.repository.clone()),
@@ -260,13 +258,13 @@ impl Recover {
             (None, Some(_)) => Some(roll_back(&change, &point.name).await?),
             (None, None) => clone(&change, &point.name, target).await.map(|()| None)?,
             (Some(repository), None) => {
-                restore_backup(context, &change, repository, point, target).await.map(|()| None)?
+                restore_backup(&change, repository, point, target).await.map(|()| None)?
             }
             (Some(repository), Some(volume)) => {
                 lines.extend(safety_snapshot(&change, volume, &suffix).await);
                 let (restored, old) =
                     (format!("{name}-recovered-{suffix}"), format!("{name}-before-{suffix}"));
-                restore_backup(context, &change, repository, point, &restored).await?;
+                restore_backup(&change, repository, point, &restored).await?;
                 lines.push(validate(context, &restored).await?.replace(&restored, name));
                 lines.extend(swap(&change, volume, &restored, &old).await?);
                 Some(old)
@@ -325,20 +323,15 @@ async fn safety_snapshot(change: &Change, volume: &v1::Volume, suffix: &str) -> 
     Some(format!("No safety snapshot was taken: {}", error.message))
 }
 
-async fn restore_backup(
-    context: &Context,
-    change: &Change,
-    repository: &str,
-    point: &Point,
-    name: &str,
-) -> Result<()> {
-    let work = RestoreWork {
-        repository: repository.into(),
+async fn restore_backup(change: &Change, repository: &str, point: &Point, name: &str) -> Result<()> {
+    let request = v1::StartRestoreRequest {
+        repository: Some(repository.into()),
         backup: point.name.clone(),
-        volume: name.into(),
+        name: name.into(),
+        request_id: request_id(),
         ..Default::default()
     };
-    tasks::run(context, change, "", Work::Restore(work), Waiting::default()).await.map(drop)
+    job::finish(change, "", change.send(request, Rpc::start_restore).await?).await.map(drop)
 }
 
 /// Reads and compares all replicas of a volume, and returns the report.

@@ -3,7 +3,8 @@
 //! Work takes time and is retried, so it becomes overdue only after a grace period. That is one interval of its
 //! schedule, within limits.
 
-use super::State;
+use super::Records;
+use crate::{DrillResult, VolumeStatus};
 use crate::{Policy, PolicyStatus, Schedule, Work, volume_record_name};
 use schedule::calendar::{DAY, HOUR, MINUTE};
 use std::collections::BTreeMap;
@@ -43,7 +44,7 @@ fn deadline_ms(series: &Series, now_ms: u64) -> Option<u64> {
     now_ms.checked_sub(interval.clamp(GRACE_MIN_MS, series.grace_max_ms))
 }
 
-impl State {
+impl Records {
     /// Returns the overdue backups, by policy and volume.
     #[must_use]
     pub fn overdue_backups(&self, now_ms: u64) -> Vec<Overdue<'_>> {
@@ -57,7 +58,9 @@ impl State {
         fn subjects(work: &Work) -> &[String] {
             if let Work::Backup(work) = work { &work.volumes } else { &[] }
         }
-        self.overdue(now_ms, series, subjects, |name| Some(self.backups.get(name)?.last.as_ref()?.taken_ms))
+        self.overdue(now_ms, series, subjects, |name| {
+            Some(self.find::<VolumeStatus>(name)?.last.as_ref()?.taken_ms)
+        })
     }
 
     /// Returns the overdue drills, by policy and volume. A drill that has failed is not overdue.
@@ -70,7 +73,7 @@ impl State {
         fn subjects(work: &Work) -> &[String] {
             if let Work::Drill(work) = work { std::slice::from_ref(&work.backup) } else { &[] }
         }
-        self.overdue(now_ms, series, subjects, |name| Some(self.drills.get(name)?.finished_ms))
+        self.overdue(now_ms, series, subjects, |name| Some(self.find::<DrillResult>(name)?.finished_ms))
     }
 
     /// `subjects` returns the volumes of a task of the kind in question. `latest_ms` returns the time of the latest
@@ -89,8 +92,8 @@ impl State {
             }
         }
         let (exempt, never, mut found) = (self.exempt_volumes(), PolicyStatus::default(), Vec::new());
-        for (name, policy) in self.policies.iter() {
-            let (run, repository) = (self.runs.get(name), policy.repository.as_str());
+        for (name, policy) in self.named::<Policy>() {
+            let (run, repository) = (self.find::<PolicyStatus>(name), policy.repository.as_str());
             let Some(series) = series(policy, run.unwrap_or(&never)) else { continue };
             let Some(deadline) = deadline_ms(&series, now_ms) else { continue };
             let Some(last_due) = series.schedule.last_until(deadline) else { continue };

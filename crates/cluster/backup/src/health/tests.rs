@@ -2,6 +2,7 @@ use super::*;
 use crate::tiers::{ColdState, RecoveryPoint};
 use crate::{BackupWork, CatalogEntry, Drills, Incident, Retention, Schedule, TaskId, TaskState, Work};
 use schedule::calendar::{DAY, HOUR, MINUTE};
+use std::collections::BTreeMap;
 
 /// A midnight.
 const START: u64 = 20_000 * DAY;
@@ -11,7 +12,8 @@ const START: u64 = 20_000 * DAY;
 struct Cluster {
     records: BTreeMap<String, (String, u64)>,
     version: u64,
-    state: State,
+    state: Records,
+    progress: Progress,
 }
 
 impl Cluster {
@@ -43,7 +45,7 @@ impl Cluster {
 
     fn run(&mut self, at: u64, volumes: &[&str]) {
         let volumes = volumes.iter().map(ToString::to_string).collect();
-        self.put("p", &PolicyStatus { run_ms: START + at, drill_ms: START, volumes });
+        self.put("p", &PolicyStatus { run_ms: START + at, drill_ms: START, volumes, unsubmitted: 0 });
     }
 
     fn back_up(&mut self, volume: &str, taken_ms: u64, failure: Option<&str>) {
@@ -66,10 +68,9 @@ impl Cluster {
     }
 
     fn warnings(&mut self, at: u64) -> Vec<Warning> {
-        let all =
-            || self.records.iter().map(|(key, (json, version))| (key.as_str(), json.as_str(), *version));
-        self.state.update(|prefix| all().filter(move |(key, ..)| key.starts_with(prefix)), START + at);
-        self.state.warnings(&[], START + at)
+        self.state =
+            self.records.iter().map(|(key, (json, version))| (key.clone(), json.clone(), *version)).collect();
+        self.state.warnings(&[], &mut self.progress, START + at)
     }
 
     fn codes(&mut self, at: u64) -> String {
@@ -82,11 +83,11 @@ fn cold(volume: &str, state: ColdState) -> ColdVolume {
 }
 
 #[test]
-fn a_cluster_without_backups_or_with_unreadable_records_is_silent() {
+fn a_cluster_without_backups_is_silent_unless_a_record_is_unreadable() {
     let mut cluster = Cluster::default();
     assert_eq!(cluster.codes(DAY), "");
     cluster.records.insert(Policy::key("p"), ("[]".into(), 1));
-    assert_eq!(cluster.codes(DAY), "");
+    assert_eq!(cluster.codes(DAY), "BACKUP_FAILED");
     assert!(cluster.state.keys_for_metrics().is_empty());
     assert!(cluster.state.tier_usage(std::iter::repeat_with(|| panic!("the volumes were read"))).is_empty());
 }
@@ -194,7 +195,7 @@ fn a_cold_volume_counts_only_towards_the_cold_tier() {
         bytes: 10,
     }));
     assert_eq!(Vec::from_iter(tiers.iter().map(|usage| (usage.volumes, usage.bytes))), [(2, 20), (1, 100)]);
-    let warnings = cluster.state.warnings(&tiers, START);
+    let warnings = cluster.state.warnings(&tiers, &mut cluster.progress, START);
     assert_eq!(warnings.len(), 2);
     assert_eq!(warnings[1].text, "The cold tier holds 100 B, but its maximum is 99 B");
 }

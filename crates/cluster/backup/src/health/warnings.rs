@@ -3,9 +3,9 @@
 //! An outage of a repository affects all volumes at once, so each code yields at most one warning. It describes the
 //! oldest case, and counts the others.
 
-use super::{Overdue, State, TierUsage};
-use crate::TaskState;
-use crate::tiers::ColdState;
+use super::{Overdue, Records, TierUsage};
+use crate::tiers::{ColdState, ColdVolume, Standby};
+use crate::{DrillResult, RepositoryStatus, Task, TaskState};
 use proto::health_codes;
 use proto::text::{format_date, format_duration, format_size};
 use schedule::calendar::MINUTE;
@@ -15,6 +15,13 @@ use std::time::Duration;
 const STALLED_AFTER_MS: u64 = 2 * MINUTE;
 /// Exceeds the longest pause before a failed task is retried.
 const RETRY_STALLED_AFTER_MS: u64 = 12 * MINUTE;
+
+/// Remembers when [`Records::warnings`] last saw that a daemon had worked on a task.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Progress {
+    version: u64,
+    seen_ms: u64,
+}
 
 /// A problem that needs attention.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -63,15 +70,18 @@ fn describe_overdue(code: &'static str, noun: &str, overdue: &Overdue) -> Warnin
         .since(overdue.due_ms)
 }
 
-impl State {
-    /// Returns the current warnings. `tiers` is the result of [`State::tier_usage`].
+impl Records {
+    /// Returns the current warnings. `tiers` is the result of [`Records::tier_usage`].
     #[must_use]
-    pub fn warnings(&self, tiers: &[TierUsage], now_ms: u64) -> Vec<Warning> {
+    pub fn warnings(&self, tiers: &[TierUsage], progress: &mut Progress, now_ms: u64) -> Vec<Warning> {
         let overdue = |code, noun, cases| {
             summarize(cases, |case: &Overdue| case.due_ms, |case| describe_overdue(code, noun, case))
         };
         let all = [
-            self.stalled_tasks(now_ms),
+            self.check_readable()
+                .err()
+                .map(|failure| Warning::new(health_codes::BACKUP_FAILED, failure.message, failure.fix)),
+            self.stalled_tasks(progress, now_ms),
             self.backup_failures(),
             overdue(health_codes::BACKUP_OVERDUE, "backup", self.overdue_backups(now_ms)),
             self.damage(),
@@ -83,16 +93,22 @@ impl State {
         all.into_iter().flatten().chain(tiers.iter().filter_map(overfull)).collect()
     }
 
-    fn stalled_tasks(&self, now_ms: u64) -> Option<Warning> {
+    fn stalled_tasks(&self, progress: &mut Progress, now_ms: u64) -> Option<Warning> {
+        // The leader changes only tasks that no daemon has claimed, except when it cancels one.
+        let claimed = self.named::<Task>().filter(|(_, task)| task.claims > 0);
+        let version = claimed.map(|(name, _)| self.version::<Task>(name)).max().unwrap_or(0);
+        if version > progress.version {
+            *progress = Progress { version, seen_ms: now_ms };
+        }
         let is_pausing =
             self.pending_tasks().any(|task| task.state == TaskState::Queued && task.failures > 0);
         let limit = if is_pausing { RETRY_STALLED_AFTER_MS } else { STALLED_AFTER_MS };
-        let since = |task: &&crate::Task| task.created_ms.max(self.progress_ms);
+        let since = |task: &&crate::Task| task.created_ms.max(progress.seen_ms);
         let stalled = self.pending_tasks().filter(|task| now_ms.saturating_sub(since(task)) > limit);
         summarize(stalled, since, |task| {
             let text = format!(
                 "No backup daemon is working on job {} ({} {})",
-                task.id,
+                self.job_id(task.id),
                 task.work.kind(),
                 task.work.target()
             );
@@ -110,8 +126,7 @@ impl State {
             Some((Some(status.volume.as_str()), status.repository.as_str(), status.failure.as_ref()?))
         });
         let metadata = self
-            .upkeep
-            .iter()
+            .named::<RepositoryStatus>()
             .filter_map(|(name, status)| Some((None, name, status.metadata_failure.as_ref()?)));
         summarize(
             volumes.chain(metadata),
@@ -130,8 +145,9 @@ impl State {
     }
 
     fn damage(&self) -> Option<Warning> {
-        let damaged =
-            self.upkeep.iter().flat_map(|(name, status)| status.damaged.iter().map(move |id| (name, id)));
+        let damaged = self
+            .named::<RepositoryStatus>()
+            .flat_map(|(name, status)| status.damaged.iter().map(move |id| (name, id)));
         summarize(
             damaged,
             |_| 0,
@@ -148,7 +164,7 @@ impl State {
     }
 
     fn drill_failures(&self) -> Option<Warning> {
-        let failed = self.drills.values().filter_map(|drill| Some((drill, drill.failure.as_ref()?)));
+        let failed = self.values::<DrillResult>().filter_map(|drill| Some((drill, drill.failure.as_ref()?)));
         summarize(
             failed,
             |(drill, _)| drill.finished_ms,
@@ -167,7 +183,7 @@ impl State {
     }
 
     fn lag(&self, now_ms: u64) -> Option<Warning> {
-        let lagging = self.standbys.iter().filter(|(_, standby)| standby.is_lagging(now_ms));
+        let lagging = self.named::<Standby>().filter(|(_, standby)| standby.is_lagging(now_ms));
         let since = |standby: &crate::tiers::Standby| now_ms - (standby.lag_ms(now_ms) - standby.max_lag_ms);
         summarize(
             lagging,
@@ -190,7 +206,7 @@ impl State {
     }
 
     fn cold_conflicts(&self) -> Option<Warning> {
-        let conflicts = self.cold.values().filter(|cold| cold.state == ColdState::Conflict);
+        let conflicts = self.values::<ColdVolume>().filter(|cold| cold.state == ColdState::Conflict);
         summarize(
             conflicts,
             |cold| cold.since_ms,

@@ -1,7 +1,6 @@
-//! Lifecycle rules. `client::tiers` evaluates them.
+//! Lifecycle rules. [`super::plan`] evaluates them.
 
 use super::Tier;
-use crate::Record;
 use proto::text::{format_duration, format_size};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -51,12 +50,8 @@ pub struct Rule {
     pub changed_ms: u64,
 }
 
-impl Record for Rule {
-    const PREFIX: &'static str = "backup/lifecycle-rule/";
-}
-
 impl Rule {
-    /// Checks the combination of the settings. The syntax of the selector is left to the caller.
+    /// Checks the combination of the settings.
     ///
     /// # Errors
     ///
@@ -65,6 +60,12 @@ impl Rule {
         let is_pool_move = matches!(self.action, Action::Move(Tier::Hot | Tier::Warm));
         if self.conditions().is_empty() {
             Err("a rule needs at least one condition")
+        } else if self
+            .selector
+            .as_ref()
+            .is_some_and(|text| text.parse::<schema::selector::Selector>().is_err())
+        {
+            Err("a selector consists of KEY=VALUE, KEY!=VALUE, KEY or !KEY, with commas between them")
         } else if !is_pool_move && self.min_age_ms.is_none_or(|age| age == 0) {
             Err("a rule that archives or deletes needs an age")
         } else if self.snapshots && is_pool_move {
@@ -78,6 +79,14 @@ impl Rule {
         } else {
             Ok(())
         }
+    }
+
+    /// Describes the rule in one line.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let objects = if self.snapshots { "snapshots" } else { "volumes" };
+        let disabled = if self.enabled { "" } else { " (disabled)" };
+        format!("{objects} with {} -> {}{disabled}", self.conditions().join(", "), self.action)
     }
 
     /// Describes each condition, as in `age >= 30d`.
@@ -100,18 +109,10 @@ impl Rule {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AgeReset(pub u64);
 
-impl Record for AgeReset {
-    const PREFIX: &'static str = "backup/age-reset/";
-}
-
 /// The latest scheduled run of the rules. The record's name is empty.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LifecycleStatus {
-    /// When it was started, in Unix milliseconds. No run is started while the rules have nothing to do.
+    /// When the rules were evaluated, in Unix milliseconds.
     pub run_ms: u64,
-}
-
-impl Record for LifecycleStatus {
-    const PREFIX: &'static str = "backup/lifecycle-status";
 }

@@ -1,16 +1,7 @@
 //! Standbys, tiers and lifecycle rules. `docs/guides/disaster-recovery.md` and `docs/guides/lifecycle.md` describe them.
-//!
-//! | Key | Value | Written by |
-//! | --- | --- | --- |
-//! | `backup/standby-source/REPOSITORY` | [`StandbySource`] | `standby add` |
-//! | `backup/standby/VOLUME` | [`Standby`] | `standby add`, and then the daemons |
-//! | `backup/tier/TIER` | [`TierConfig`] | `tier set` |
-//! | `backup/cold/ID` | [`ColdVolume`] | the daemons |
-//! | `backup/age-reset/ID` | [`AgeReset`] | `tier move`, and the daemons |
-//! | `backup/lifecycle-rule/NAME` | [`Rule`] | `lifecycle rule set` |
-//! | `backup/lifecycle-status` | [`LifecycleStatus`] | the daemon or client that starts a run |
 
 mod lifecycle;
+pub mod plan;
 mod standby;
 mod tier;
 
@@ -19,6 +10,7 @@ pub use standby::{RecoveryPoint, Standby, StandbySource, Start, Update, is_patte
 pub use tier::{ColdState, ColdVolume, Tier, TierConfig};
 
 use crate::volume_lock;
+use schema::v1::JobKind;
 use serde::{Deserialize, Serialize};
 
 /// The kind of the hold of a standby.
@@ -54,14 +46,14 @@ pub enum TierWork {
 impl TierWork {
     /// See [`Work::kind`](crate::Work::kind).
     #[must_use]
-    pub fn kind(&self) -> &'static str {
+    pub fn kind(&self) -> JobKind {
         match self {
-            TierWork::Sync { .. } => "sync",
-            TierWork::Promote { .. } => "promote",
-            TierWork::RemoveStandbys { .. } => "remove",
-            TierWork::Archive { .. } | TierWork::ArchiveSnapshot { .. } => "archive",
-            TierWork::Recall { .. } => "recall",
-            TierWork::Lifecycle => "lifecycle",
+            TierWork::Sync { .. } => JobKind::Sync,
+            TierWork::Promote { .. } => JobKind::Promote,
+            TierWork::RemoveStandbys { .. } => JobKind::Remove,
+            TierWork::Archive { .. } | TierWork::ArchiveSnapshot { .. } => JobKind::Archive,
+            TierWork::Recall { .. } => JobKind::Recall,
+            TierWork::Lifecycle => JobKind::Lifecycle,
         }
     }
 

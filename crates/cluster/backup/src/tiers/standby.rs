@@ -1,7 +1,8 @@
 //! Standbys: held volumes that follow the backups which another cluster makes.
 
-use crate::{Incident, Record, matches_pattern};
+use crate::{Incident, matches_pattern};
 use schedule::calendar::MINUTE;
+use schema::v1::StandbyState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -30,10 +31,6 @@ impl Default for StandbySource {
         let (patterns, excluded) = Default::default();
         StandbySource { patterns, excluded, interval_ms: MINUTE, max_lag_ms: 45 * MINUTE }
     }
-}
-
-impl Record for StandbySource {
-    const PREFIX: &'static str = "backup/standby-source/";
 }
 
 impl StandbySource {
@@ -76,10 +73,6 @@ pub struct Standby {
     pub failure: Option<Incident>,
 }
 
-impl Record for Standby {
-    const PREFIX: &'static str = "backup/standby/";
-}
-
 impl Standby {
     /// Returns the age of the data that a promotion would find without a further update. Before the first update,
     /// it is the time since the standby was added.
@@ -94,16 +87,16 @@ impl Standby {
         self.lag_ms(now_ms) > self.max_lag_ms
     }
 
-    /// Returns the state as one word: `promoting`, `failed`, `updating`, `waiting`, `lagging` or `current`.
+    /// Returns the state at the time `now_ms`.
     #[must_use]
-    pub fn state(&self, now_ms: u64) -> &'static str {
+    pub fn state(&self, now_ms: u64) -> StandbyState {
         match self {
-            Standby { promoting: true, .. } => "promoting",
-            Standby { failure: Some(_), .. } => "failed",
-            Standby { update: Some(_), .. } => "updating",
-            Standby { point: None, .. } => "waiting",
-            _ if self.is_lagging(now_ms) => "lagging",
-            _ => "current",
+            Standby { promoting: true, .. } => StandbyState::Promoting,
+            Standby { failure: Some(_), .. } => StandbyState::Failed,
+            Standby { update: Some(_), .. } => StandbyState::Updating,
+            Standby { point: None, .. } => StandbyState::Waiting,
+            _ if self.is_lagging(now_ms) => StandbyState::Lagging,
+            _ => StandbyState::Current,
         }
     }
 }

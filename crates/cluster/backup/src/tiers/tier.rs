@@ -1,6 +1,6 @@
 //! The three tiers, and the volumes that are in the cold one.
 
-use crate::Record;
+use schema::v1;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -65,10 +65,6 @@ pub struct TierConfig {
     pub cost_per_gb: f64,
 }
 
-impl Record for TierConfig {
-    const PREFIX: &'static str = "backup/tier/";
-}
-
 impl TierConfig {
     /// Returns the price of storing `bytes` for one month.
     #[must_use]
@@ -96,16 +92,16 @@ pub enum ColdState {
 }
 
 impl ColdState {
-    /// Returns the state as one word.
+    /// Returns the state as users see it.
     #[must_use]
-    pub fn as_str(self) -> &'static str {
+    pub fn to_api(self) -> v1::ColdState {
         match self {
-            ColdState::Archiving => "archiving",
-            ColdState::Freeing => "freeing",
-            ColdState::Cold => "cold",
-            ColdState::Recalling => "recalling",
-            ColdState::Recalled => "recalled",
-            ColdState::Conflict => "conflict",
+            ColdState::Archiving => v1::ColdState::Archiving,
+            ColdState::Freeing => v1::ColdState::Freeing,
+            ColdState::Cold => v1::ColdState::Cold,
+            ColdState::Recalling => v1::ColdState::Recalling,
+            ColdState::Recalled => v1::ColdState::Unspecified,
+            ColdState::Conflict => v1::ColdState::Conflict,
         }
     }
 
@@ -133,8 +129,4 @@ pub struct ColdVolume {
     pub bytes: u64,
     /// When the volume began to go cold, in Unix milliseconds.
     pub since_ms: u64,
-}
-
-impl Record for ColdVolume {
-    const PREFIX: &'static str = "backup/cold/";
 }

@@ -1,6 +1,7 @@
 //! The demands of a request: the objects that it names, and the rights that its options need.
 
 use crate::admin::{AdminRequest, ShrinkOptions};
+use crate::backups::Call;
 use meta::MetaState;
 use meta::catalog::encryption::is_required;
 use meta::catalog::{CatalogRequest, Edits, Owner, Property, WriteMode};
@@ -86,6 +87,14 @@ pub(super) fn objects(request: &AdminRequest) -> Option<Vec<Object<'_>>> {
         AdminRequest::Catalog(CatalogRequest::Define { owner: Owner::Project, name, .. }) => {
             vec![Object::Project(name)]
         }
+        AdminRequest::Backups(request) => match &request.call {
+            // The handler filters the response.
+            Call::ListBackups(_) => Vec::new(),
+            Call::StartBackup(request) => request.volumes.iter().map(|name| Volume(name)).collect(),
+            Call::StartRestore(request) => vec![NewName(&request.name)],
+            Call::CancelJob(request) => vec![Object::Job(JobId(request.id))],
+            _ => return None,
+        },
         _ => return None,
     })
 }

@@ -63,6 +63,7 @@ impl AdminRequest {
             | AdminRequest::Pools(PoolRequest::Change(PoolOp::SetMedia { drive, .. })) => drive.to_string(),
             AdminRequest::Pools(PoolRequest::Change(PoolOp::Register(new))) => new.drive.to_string(),
             AdminRequest::Keys(KeyOp::Erase(key)) => key.to_string(),
+            AdminRequest::Backups(request) => request.call.describe().0,
             AdminRequest::Records(commit) => words(commit.writes.keys().take(4).cloned()),
             AdminRequest::Adopt { branch, .. } | AdminRequest::Discard { branch } => branch.to_string(),
             _ => words(objects(self).into_iter().flatten().map(|object| match object {
@@ -112,6 +113,7 @@ impl AdminRequest {
             AdminRequest::Provision { action: Action::Claim { host, .. }, .. } => format!("host={host}"),
             AdminRequest::Provision { action, .. } => format!("{action:?}"),
             AdminRequest::Keys(KeyOp::Rewrap(keys) | KeyOp::Import(keys)) => format!("keys={}", keys.len()),
+            AdminRequest::Backups(request) => request.call.describe().1,
             // The values and the tickets may be secret.
             AdminRequest::Records(commit) => commit.event.iter().map(|event| event.text.clone()).collect(),
             AdminRequest::Keys(KeyOp::Erase(_))

@@ -9,6 +9,7 @@ mod describe;
 
 use crate::admin::AdminRequest;
 use crate::service::Caller;
+use backup::Work;
 use demands::{Object, is_provisioning, objects, privileges, trashed_name, volume_of};
 use meta::access::AccessRefusal;
 use meta::catalog::Owner;
@@ -17,6 +18,7 @@ use meta::{AdminResponse, MetaState};
 use proto::names::project_of;
 use proto::{JobId, RequestId};
 use schema::v1;
+use tenancy::roles::privileges::Privilege;
 use tenancy::roles::{Principal, Rights, Role};
 
 /// Stands for the name of a clone or parent that the caller may not see.
@@ -53,9 +55,7 @@ impl<'a> Scope<'a> {
         };
         // This comes first, because the privileges depend on the state of the objects.
         objects.iter().try_for_each(|object| self.check_project(state, object))?;
-        if let Some(missing) = privileges(state, request).find(|privilege| !self.rights.allow(*privilege)) {
-            return Err(self.forbid(missing.action));
-        }
+        privileges(state, request).try_for_each(|privilege| self.require(privilege))?;
         if self.rights.role == Role::Provisioner && !is_provisioning(request, |name| self.sees(state, name)) {
             return Err(self.forbid("set anything but iops, throughput and burst of its own volumes"));
         }
@@ -65,6 +65,14 @@ impl<'a> Scope<'a> {
             }
             _ => Ok(()),
         })
+    }
+
+    pub(crate) fn require(&self, privilege: Privilege) -> Result<(), AdminRefusal> {
+        if self.rights.allow(privilege) { Ok(()) } else { Err(self.forbid(privilege.action)) }
+    }
+
+    pub(crate) fn is_confined(&self) -> bool {
+        self.rights.project.is_some()
     }
 
     fn forbid(&self, action: &str) -> AdminRefusal {
@@ -90,7 +98,7 @@ impl<'a> Scope<'a> {
     }
 
     /// Returns whether a text that begins with the name of a volume lies within the caller's project.
-    fn contains(&self, name: &str) -> bool {
+    pub(crate) fn contains(&self, name: &str) -> bool {
         self.rights.project.is_none() || project_of(name) == self.rights.project.as_deref()
     }
 
@@ -103,6 +111,11 @@ impl<'a> Scope<'a> {
 
     /// Returns whether the job's volume was in the project when the job started, and has not left it.
     fn has_job(&self, state: &MetaState, job: JobId) -> bool {
+        match state.backups().task(job).map(|task| &task.work) {
+            Some(Work::Backup(work)) => return work.volumes.iter().all(|name| self.contains(name)),
+            Some(Work::Restore(work)) => return self.contains(&work.volume),
+            _ => {}
+        }
         state.jobs().get(&job).is_some_and(|job| {
             let volume = volume_of(state, job).and_then(|volume| state.any_volume(volume));
             let name = job.name.strip_prefix("volume ").unwrap_or(&job.name);
@@ -197,7 +210,7 @@ impl<'a> Scope<'a> {
 
     /// A job that is blocked by clones names them in its reason.
     fn redact_job(&self, state: &MetaState, job: &mut v1::Job) {
-        let volume = volume_of(state, &state.jobs()[&JobId(job.id)]);
+        let volume = state.jobs().get(&JobId(job.id)).and_then(|row| volume_of(state, row));
         let clones = volume.map(|volume| state.clones_of_volume(volume)).unwrap_or_default();
         if clones.iter().any(|clone| !self.contains(clone) && job.problem.contains(clone)) {
             job.problem = "the job is blocked, possibly by a clone outside the project".into();

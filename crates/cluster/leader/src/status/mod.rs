@@ -87,9 +87,7 @@ impl Service {
                 let (key, _) = find_snapshot(state, &name)?;
                 AdminResponse::Snapshots(snapshot_view(state, key).into_iter().collect())
             }
-            AdminRequest::JobList => {
-                AdminResponse::Jobs(state.jobs().keys().filter_map(|j| self.job_view(state, *j)).collect())
-            }
+            AdminRequest::JobList => AdminResponse::Jobs(self.job_views(state)),
             AdminRequest::JobShow { job } => {
                 let missing = || AdminRefusal::NotFound { noun: ObjectKind::Job, name: job.to_string() };
                 AdminResponse::Jobs(vec![self.job_view(state, job).ok_or_else(missing)?])
@@ -175,8 +173,19 @@ impl Service {
         }
     }
 
+    fn job_views(&self, state: &MetaState) -> Vec<v1::Job> {
+        let tasks = state.backups().values().map(|task| state.backups().job(task));
+        let mut jobs =
+            Vec::from_iter(state.jobs().keys().filter_map(|id| self.job_view(state, *id)).chain(tasks));
+        jobs.sort_by_key(|job| (job.started_ms, job.id));
+        jobs
+    }
+
     fn job_view(&self, state: &MetaState, id: JobId) -> Option<v1::Job> {
-        let job = state.jobs().get(&id)?;
+        let Some(job) = state.jobs().get(&id) else {
+            let task = state.backups().task(id)?;
+            return Some(v1::Job { result: task.result.to_string(), ..state.backups().job(task) });
+        };
         if job.kind.is_move() {
             return Some(self.move_view(state, id, job));
         }
@@ -409,7 +418,7 @@ pub(crate) fn snapshot_view(state: &MetaState, key: (BranchId, Generation)) -> O
 }
 
 /// Lists snapshots by volume name, and oldest first within a volume.
-fn snapshot_views(state: &MetaState, volume: Option<VolumeId>) -> Vec<v1::Snapshot> {
+pub(crate) fn snapshot_views(state: &MetaState, volume: Option<VolumeId>) -> Vec<v1::Snapshot> {
     let volumes: Vec<VolumeId> = match volume {
         Some(v) => vec![v],
         None => state.index().volume_names.values().copied().collect(),
@@ -483,7 +492,7 @@ pub(crate) fn volume_state(state: &MetaState, branch: BranchId, survey: &Survey)
     }
 }
 
-fn volume_line(state: &MetaState, id: VolumeId) -> v1::VolumeSummary {
+pub(crate) fn volume_line(state: &MetaState, id: VolumeId) -> v1::VolumeSummary {
     let volume = &state.volumes()[&id];
     let row = &state.branches()[&volume.branch];
     let survey = state.survey(volume.branch);

@@ -235,6 +235,15 @@ pub enum AdminRefusal {
     Keys(crate::keys::KeyRefusal),
     /// A commit of records was refused, or a volume is held.
     Record(crate::records::RecordRefusal),
+    /// The leader has refused a request without proposing a command. This variant is never stored.
+    #[serde(skip)]
+    Leader(Box<Failure>),
+}
+
+impl From<Failure> for AdminRefusal {
+    fn from(failure: Failure) -> AdminRefusal {
+        AdminRefusal::Leader(Box::new(failure))
+    }
 }
 
 impl AdminRefusal {
@@ -251,6 +260,7 @@ impl AdminRefusal {
             AdminRefusal::Pools(refusal) => refusal.code(),
             AdminRefusal::Keys(refusal) => refusal.code(),
             AdminRefusal::Record(refusal) => refusal.code(),
+            AdminRefusal::Leader(failure) => failure.code,
             AdminRefusal::UnknownSetting { .. } => ErrorCode::UNKNOWN_SETTING,
             AdminRefusal::BadSetting { .. } | AdminRefusal::BadSwitch { .. } => ErrorCode::INVALID_SETTING,
             AdminRefusal::WarnAboveFull { .. } => ErrorCode::WARN_ABOVE_FULL,
@@ -319,6 +329,9 @@ impl AdminRefusal {
 
     /// Returns the refusal as an administrator sees it.
     pub fn failure(&self) -> Failure {
+        if let AdminRefusal::Leader(failure) = self {
+            return Failure::clone(failure);
+        }
         Failure::new(self.code(), self.message()).cause(self.cause()).fix(self.remedy())
     }
 }

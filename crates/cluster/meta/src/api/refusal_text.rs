@@ -22,6 +22,7 @@ impl AdminRefusal {
             AdminRefusal::Pools(refusal) => refusal.message(),
             AdminRefusal::Keys(refusal) => refusal.text()[0].clone(),
             AdminRefusal::Record(refusal) => refusal.text()[0].clone(),
+            AdminRefusal::Leader(failure) => failure.message.clone(),
             AdminRefusal::UnknownSetting { key, .. } => format!("Unknown setting \"{key}\""),
             AdminRefusal::BadSetting { key, value, .. } | AdminRefusal::BadSwitch { key, value } => {
                 format!("Invalid value \"{value}\" for {key}")
@@ -189,6 +190,7 @@ impl AdminRefusal {
             AdminRefusal::Pools(refusal) => refusal.advice().0,
             AdminRefusal::Keys(refusal) => refusal.text()[1].clone(),
             AdminRefusal::Record(refusal) => refusal.text()[1].clone(),
+            AdminRefusal::Leader(failure) => failure.cause.clone(),
             AdminRefusal::UnknownSetting { known, .. } => format!("valid settings are {}", known.join(", ")),
             AdminRefusal::BadSetting { low, high, .. } => {
                 format!("the value must be between {low} and {high}")
@@ -370,6 +372,7 @@ impl AdminRefusal {
             AdminRefusal::Pools(refusal) => refusal.advice().1,
             AdminRefusal::Keys(refusal) => refusal.text()[2].clone(),
             AdminRefusal::Record(refusal) => refusal.text()[2].clone(),
+            AdminRefusal::Leader(failure) => failure.fix.clone(),
             AdminRefusal::UnknownSetting { .. } => "blockctl cluster config get".into(),
             AdminRefusal::BadSetting { key, low, .. } => {
                 // Remove spaces, so that the value is a single shell word.

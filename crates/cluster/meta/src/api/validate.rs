@@ -6,7 +6,6 @@ use proto::limits::{
     VOLUME_SIZE_STEP,
 };
 pub use proto::names::NameError;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// Checks a name: 1 to [`NAME_MAX`] ASCII letters, digits, `-`, `_` or `.`, not beginning with `-` or `.`.

@@ -35,12 +35,14 @@ pub const COPY_OUT: Privilege =
 /// Setting a label on which the backup daemons rely, such as the one that names a snapshot's backup.
 pub const SET_RESERVED_LABELS: Privilege =
     only(Callers::CLUSTER_ADMINS, "set the labels that are reserved for backups");
-/// Cancelling a job that works on nodes or drives.
-pub const CANCEL_CLUSTER_JOB: Privilege = only(Callers::CLUSTER_ADMINS, "cancel a drain or a balance job");
+/// Cancelling a job that only an administrator or a schedule can start, such as a drain.
+pub const CANCEL_CLUSTER_JOB: Privilege = only(Callers::CLUSTER_ADMINS, "cancel a job that it cannot start");
 /// Reading a daemon's recent log.
 pub const READ_LOG: Privilege = only(Callers::CLUSTER_ADMINS, "read logs");
-/// Reading the records that hold the credentials and keys of backup repositories.
-pub const READ_SECRETS: Privilege = only(Callers::CLUSTER_ADMINS, "read secret records");
+/// Backing up the metadata, taking over another cluster's backups, or overriding a bandwidth limit or the properties
+/// in a backup. The backup daemons act as root, so they would not check these.
+pub const DIRECT_BACKUPS: Privilege =
+    only(Callers::CLUSTER_ADMINS, "use --metadata, --take-over, --bwlimit or --set in a backup or a restore");
 /// Opening a volume or snapshot with NBD over TCP although the user has no grant for it.
 /// A role in the whole cluster is not enough, so that the certificate of a person or of a tool does not give access to
 /// all data.

@@ -27,9 +27,20 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
         "Status GetConfig ListNodes ShowNode ListTrash ListPolicies ListJobs ListProjects ListClasses ListPools",
     ),
     (CLUSTER_VIEWERS, "ListEvents Sample ListMetads ListVersions CheckStop ListDrives ShowDrive ListOrphans"),
-    (CLUSTER_VIEWERS, "ListKeys ListRecords WatchEvents WatchSamples"),
+    (CLUSTER_VIEWERS, "ListKeys WatchEvents WatchSamples"),
     (VIEWERS, "WatchStatus WatchJobs"),
-    (ADMINS, "RotateKeys ExportKeys ImportKeys EraseKey CommitRecords"),
+    (ADMINS, "RotateKeys ExportKeys ImportKeys EraseKey"),
+    ("root metad", "ListRecords CommitRecords SubmitWork"),
+    (VIEWERS, "ListBackups"),
+    (CLUSTER_VIEWERS, "ListRepositories ListLatestBackups ListDrills ListBackupDaemons"),
+    (CLUSTER_VIEWERS, "ListBackupPolicies ListStandbys ListTiers ListVolumeTiers ListLifecycleRules"),
+    (CLUSTER_VIEWERS, "PlanLifecycle ShowCache"),
+    (ADMINS, "ShowRepositoryAccess AddRepository SetRepository RemoveRepository ScanRepository"),
+    (ADMINS, "StartDrill VerifyBackups PruneBackups DeleteBackups SetBackupPolicy"),
+    (ADMINS, "DeleteBackupPolicy RunBackupPolicy AddStandbys SyncStandbys PromoteStandbys"),
+    (ADMINS, "RemoveStandbys SetTier UnsetTier MoveToTier RecallVolume SetLifecycleRule"),
+    (ADMINS, "EnableLifecycleRule DeleteLifecycleRule RunLifecycle SetCache ClearCache"),
+    (ADMINS, "DiscardRecord"),
     // A job that does not exist is in no project. The end-to-end test has one that does.
     (CLUSTER_VIEWERS, "ShowJob WatchJob"),
     (CLUSTER_OPERATORS, "CancelJob CreatePolicy DeletePolicy"),
@@ -123,6 +134,12 @@ fn volume_calls(volume: &str) -> Vec<Case> {
         DeleteSnapshot OPERATORS DeleteSnapshotRequest { name: of(volume) }
         ProtectSnapshot OPERATORS ProtectSnapshotRequest { name: of(volume) }
         LabelSnapshot OPERATORS LabelSnapshotRequest { name: of(volume) }
+        StartBackup OPERATORS StartBackupRequest { volumes: ["lab/w".to_owned(), volume.into()] }
+        StartRestore OPERATORS StartRestoreRequest { name: volume }
+        StartBackup ADMINS StartBackupRequest { volumes: [volume.to_owned()], take_over: true }
+        StartBackup ADMINS StartBackupRequest { metadata: true }
+        StartRestore ADMINS StartRestoreRequest { name: volume, properties: pairs("iops=none") }
+        StartRestore ADMINS StartRestoreRequest { name: volume, bwlimit: 0_u64 }
         PurgeVolume ALL_ADMINS PurgeVolumeRequest { name: volume }
         AcceptLoss ALL_ADMINS AcceptLossRequest { name: volume }
         PlanAcceptStale ALL_ADMINS PlanAcceptStaleRequest { name: volume }

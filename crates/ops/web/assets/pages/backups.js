@@ -76,7 +76,7 @@ const TASKS = [
     (task) =>
       !hasEnded(task) &&
       !task.cancel_requested &&
-      actions.isAdmin() &&
+      actions.canBackUp() &&
       action('Cancel', () => actions.cancelTask(task), 'small'),
   ),
 ];
@@ -92,7 +92,7 @@ const BACKUPS = [
   },
   { title: 'Took', class: 'number wide', cell: (row) => (row.backup ? format.elapsed(row.duration_ms) : none()) },
   actionColumn(
-    (row) => row.backup && actions.isAdmin() && action('Restore', () => actions.restoreBackup(row), 'small'),
+    (row) => row.backup && actions.canBackUp() && action('Restore', () => actions.restoreBackup(row), 'small'),
   ),
 ];
 const DRILLS = [
@@ -135,7 +135,7 @@ const POLICIES = [
   {
     title: 'Selects',
     class: 'fill',
-    cell: ({ volumes, selector, selected_count: count, last_run_ms: lastRun }) => [
+    cell: ({ volumes, selector, selected: { length: count }, last_run_ms: lastRun }) => [
       [...volumes, selector].filter(Boolean).join(' '),
       h('small', lastRun ? format.count(count, 'volume') : 'Has not run yet'),
     ],
@@ -208,7 +208,7 @@ export function open({ reload }) {
     ];
     return [
       heading({ title: 'Backups' }, searchBox('Search volumes', '', onsearch)),
-      section('Jobs', 'job', TASKS, notableTasks(data.tasks)),
+      section('Jobs', 'job', TASKS, notableTasks(data.jobs.filter((job) => job.attempts > 0 || job.state === 'queued'))),
       section('Latest backups', 'backup', BACKUPS, matching(data.volumes, backupState)),
       section(
         'Standbys',
@@ -226,7 +226,7 @@ export function open({ reload }) {
     title: 'Backups',
     needsLeader: true,
     async load() {
-      const routes = ['/repositories', '/backups', '/backup-policies', '/drills', '/standbys', '/tiers', '/tasks'];
+      const routes = ['/repositories', '/backups', '/backup-policies', '/drills', '/standbys', '/tiers', '/jobs'];
       data = Object.assign(...(await Promise.all(routes.map(get))));
     },
     view,

@@ -6,7 +6,7 @@ import { h } from '../dom.js';
 import * as format from '../format.js';
 import { action, actionColumn, badge, bar, empty, heading, muted, table, time } from '../widgets.js';
 
-const isRunning = (job) => job.state === 'running';
+const isRunning = (job) => ['queued', 'running'].includes(job.state);
 
 function progress(job) {
   if (!isRunning(job))

@@ -111,7 +111,7 @@ export function open({ name, reload }) {
   function view() {
     const snapshots = snapshotsOf(name, [name]);
     const status = [volume.encrypted && lock(), badge(volume.state), volume.hold && badge(volume.hold.kind)];
-    const canBackUp = actions.isAdmin() && !volume.hold && backups.repositories.length > 0;
+    const canBackUp = actions.canBackUp() && !volume.hold && backups.repositories.length > 0;
     return [
       heading(
         { title: name, parent: ['#/volumes', 'Volumes'], status },

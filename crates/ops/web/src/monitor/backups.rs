@@ -1,16 +1,15 @@
 //! The metrics of backups, drills, standbys and tiers. A cluster that uses none of them has none.
 
 use api::v1;
-use backup::health::{Occupant, Overdue, State, TierUsage};
+use backup::health::{Occupant, Overdue, TierUsage};
 use backup::tiers::Standby;
-use backup::{DrillResult, RepositoryStatus, VolumeStatus};
+use backup::{DrillResult, Policy, Records, RepositoryStatus, VolumeStatus};
 use platform::metrics::Value::{FloatGauge, Gauge};
 use platform::metrics::{Labels, Page, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the tiers that have been set up, with their contents.
-#[must_use]
-pub fn tier_usage(state: &State, volumes: &[v1::VolumeSummary]) -> Vec<TierUsage> {
+fn tier_usage(state: &Records, volumes: &[v1::VolumeSummary]) -> Vec<TierUsage> {
     let occupant = |volume: &v1::VolumeSummary| Occupant {
         id: volume.id,
         pool: volume.pool.clone(),
@@ -20,7 +19,9 @@ pub fn tier_usage(state: &State, volumes: &[v1::VolumeSummary]) -> Vec<TierUsage
 }
 
 pub(crate) fn add_to(page: &mut Page, sample: &v1::ClusterSample, volumes: &[v1::VolumeSummary]) {
-    let state = State::of(&client::records::from_api(sample.records.clone()));
+    let state = Records::from_iter(
+        sample.records.iter().cloned().map(|record| (record.key, record.value, record.version)),
+    );
     add_backups(page, &state);
     add_drills(page, &state);
     let overdue = state.overdue_backups(sample.time_ms);
@@ -33,7 +34,7 @@ pub(crate) fn add_to(page: &mut Page, sample: &v1::ClusterSample, volumes: &[v1:
     let mut tasks: BTreeMap<Labels, u64> = BTreeMap::new();
     for task in state.pending_tasks() {
         *tasks
-            .entry(vec![("kind", task.work.kind().into()), ("state", task.state.as_str().into())])
+            .entry(vec![("kind", task.work.kind().to_string()), ("state", task.state.to_api().to_string())])
             .or_default() += 1;
     }
     let tasks = tasks.into_iter().map(|(labels, count)| (labels, Gauge(count)));
@@ -58,13 +59,12 @@ fn timestamp(unix_ms: u64) -> Option<Value> {
     (unix_ms != 0).then(|| seconds(unix_ms))
 }
 
-fn add_backups(page: &mut Page, state: &State) {
+fn add_backups(page: &mut Page, state: &Records) {
     let failed: BTreeSet<_> =
         state.failed_backups().map(|status| (&status.repository, &status.volume)).collect();
     let mut add = |name, help, value: &dyn Fn(&VolumeStatus) -> Option<Value>| {
         let series = state
-            .backups
-            .values()
+            .values::<VolumeStatus>()
             .filter_map(|status| Some((labels(&status.repository, &status.volume), value(status)?)));
         page.add_family(name, help, series);
     };
@@ -82,11 +82,10 @@ fn add_backups(page: &mut Page, state: &State) {
     });
 }
 
-fn add_drills(page: &mut Page, state: &State) {
+fn add_drills(page: &mut Page, state: &Records) {
     let mut add = |name, help, value: fn(&DrillResult) -> Option<Value>| {
         let series = state
-            .drills
-            .values()
+            .values::<DrillResult>()
             .filter_map(|drill| Some((labels(&drill.repository, &drill.volume), value(drill)?)));
         page.add_family(name, help, series);
     };
@@ -101,20 +100,19 @@ fn add_drills(page: &mut Page, state: &State) {
     });
 }
 
-fn add_overdue(page: &mut Page, name: &str, help: &str, state: &State, overdue: &[Overdue]) {
+fn add_overdue(page: &mut Page, name: &str, help: &str, state: &Records, overdue: &[Overdue]) {
     let count = |policy| Gauge(overdue.iter().filter(|case| case.policy == policy).count() as u64);
     page.add_family(
         name,
         help,
-        state.policies.iter().map(|(policy, _)| (vec![("policy", policy.into())], count(policy))),
+        state.named::<Policy>().map(|(policy, _)| (vec![("policy", policy.into())], count(policy))),
     );
 }
 
-fn add_repositories(page: &mut Page, state: &State) {
+fn add_repositories(page: &mut Page, state: &Records) {
     let mut add = |name, help, value: fn(&RepositoryStatus) -> Option<Value>| {
         let series = state
-            .upkeep
-            .iter()
+            .named::<RepositoryStatus>()
             .filter_map(|(name, status)| Some((vec![("repository", name.into())], value(status)?)));
         page.add_family(name, help, series);
     };
@@ -129,11 +127,10 @@ fn add_repositories(page: &mut Page, state: &State) {
     });
 }
 
-fn add_standbys(page: &mut Page, state: &State, now_ms: u64) {
+fn add_standbys(page: &mut Page, state: &Records, now_ms: u64) {
     let mut add = |name, help, value: &dyn Fn(&Standby) -> u64| {
         let series = state
-            .standbys
-            .iter()
+            .named::<Standby>()
             .map(|(volume, standby)| (labels(&standby.repository, volume), seconds(value(standby))));
         page.add_family(name, help, series);
     };

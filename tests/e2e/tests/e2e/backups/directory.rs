@@ -41,6 +41,58 @@ fn backups_restore_exactly_and_their_damage_is_found() -> Result<()> {
     cluster.destroy()
 }
 
+#[test]
+fn an_operator_backs_up_and_restores_only_the_volumes_of_its_project() -> Result<()> {
+    let cluster = Host::shared()?.cluster(1).set("trash=1d").start()?;
+    cluster.ctl("dev up --backup")?;
+    add_repository(&cluster, &cluster.path("repo").display().to_string())?;
+    cluster.ctl("project create lab")?;
+    let mut foreign = Vec::new();
+    for name in ["secret", "lab/db"] {
+        cluster.create_volume(name, "1MiB")?;
+        foreign.push(back_up(&cluster, &format!("backup create {name}"))?);
+    }
+    // The new project and its volume have only their names in common with the old ones.
+    eventually(60, || cluster.ctl("volume delete lab/db --now --yes"))?;
+    cluster.ctl("project delete lab --yes")?;
+    cluster.ctl("project create lab")?;
+    cluster.ctl("user create bob --role operator --project lab --output bob")?;
+    cluster.ctl("user create ann --role operator --output ann")?;
+    let run = |user: &str, args: &str| {
+        cluster
+            .host()
+            .command("blockctl")
+            .arg("--config")
+            .arg(cluster.path(&format!("{user}/blockctl.toml")))
+            .words(args)
+            .outcome()
+    };
+    let json = |args: &str| run("bob", &format!("--yes --format json {args}"))?.success()?.json();
+    let guest = Guest::start(&cluster, "n1", "lab/db", 1, "")?;
+    let own = json("backup create lab/db")?.strings("backups", "id")?;
+    guest.client.disconnect();
+    eventually(60, || json("volume delete lab/db"))?;
+    assert_eq!(json("backup list")?.strings("backups", "id")?, own);
+    json("backup restore lab/db --as lab/again")?;
+    ensure!(read_uri(&cluster.uri("n1", "lab/again"))? == guest.image);
+
+    for id in &foreign {
+        run("bob", &format!("backup restore {id} --as lab/stolen"))?
+            .exit_code(proto::exit::NOT_FOUND.into())?;
+    }
+    for (user, command) in [
+        ("bob", "backup create secret"),
+        ("bob", "backup restore lab/db --as outside"),
+        ("bob", "backup restore lab/db --to-file image"),
+        ("ann", "backup restore lab/db --as outside"),
+        ("ann", "backup restore secret --as lab/stolen"),
+    ] {
+        run(user, command)?.exit_code(proto::exit::PERMISSION.into())?;
+    }
+    ensure!(!json("job list")?.to_string().contains("secret"));
+    cluster.destroy()
+}
+
 /// Waits until a job is running and has made progress, and returns the backup daemon that runs it.
 pub fn wait_for_progress(cluster: &Cluster, job: &str) -> Result<String> {
     eventually(60, || {
@@ -102,7 +154,7 @@ fn a_policy_runs_its_hooks_and_drills(cluster: &Cluster) -> Result<()> {
         "backup policy create db --selector app=db --schedule yearly --keep-last 5 {options}"
     ))?;
     cluster.refused("repository remove r --yes", "E2836")?;
-    std::fs::write(cluster.dir().join("clock-offset"), "800d")?;
+    edit_record(cluster, "db", |policy: &mut backup::Policy| policy.created_ms = 0)?;
     wait_until("the scheduled backups and drills have ended", 120, || {
         let shown = cluster.json("backup policy show db")?;
         let is_done =
@@ -113,7 +165,7 @@ fn a_policy_runs_its_hooks_and_drills(cluster: &Cluster) -> Result<()> {
     })?;
     let log = std::fs::read_to_string(log)?;
     let (drills, hooks): (Vec<_>, Vec<_>) = log.lines().partition(|line| line.starts_with("drill-"));
-    assert_eq!(hooks, ["freeze db copy", "thaw db copy"], "missed runs are made up for once");
+    assert_eq!(hooks, ["freeze copy db", "thaw copy db"], "missed runs are made up for once");
     assert_eq!(
         BTreeSet::from_iter(drills.iter().filter_map(|line| line.split(' ').nth(1))),
         ["copy", "db"].into()

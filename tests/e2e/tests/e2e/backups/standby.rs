@@ -30,7 +30,7 @@ fn ship(cluster: &Cluster) -> Result<(Vec<String>, [Vec<u8>; 2])> {
 fn wait_for_standbys(cluster: &Cluster, ids: &[String]) -> Result<()> {
     eventually(90, || {
         let listing = cluster.json("standby list")?;
-        ensure!(listing.strings("standbys", "point/backup")? == ids, "{listing}");
+        ensure!(listing.strings("standbys", "backup")? == ids, "{listing}");
         Ok(())
     })
 }

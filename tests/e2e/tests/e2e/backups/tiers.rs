@@ -83,16 +83,23 @@ fn a_volume_goes_hot_warm_cold_and_back_by_rule() -> Result<()> {
     let preview = cluster.json("lifecycle run --dry-run --in 31d")?;
     assert_eq!(preview.strings("steps", "object")?, ["data", "tmp-kept", "tmp-old"]);
 
-    let set_clock = |offset: &str| std::fs::write(cluster.dir().join("clock-offset"), offset);
+    // Makes a rule old enough for the hourly run, and lets it select young volumes.
+    let hasten = |name| {
+        edit_record(&cluster, name, |rule: &mut backup::tiers::Rule| {
+            (rule.changed_ms, rule.min_age_ms, rule.max_accesses_per_day) = (0, Some(1), None)
+        })
+    };
     wait_until("the new drive", 60, || {
         Ok(cluster.json("drive list")?.strings("drives", "state")? == ["up", "up"])
     })?;
-    set_clock("31d")?;
+    hasten("cool")?;
+    hasten("tmp")?;
+    cluster.ctl("lifecycle run")?;
     wait_for_tier(&cluster, "data", "warm")?;
     wait_until("the trash", 60, || Ok(cluster.volumes()?.len() == 3))?;
     assert_eq!(cluster.json("volume list --trash")?.strings("volumes", "name")?, ["tmp-old"]);
     wait_until("the move", 90, || Ok(cluster.show("data")?["pool"]["job"].is_null()))?;
-    set_clock("91d")?;
+    hasten("archive")?;
     wait_for_tier(&cluster, "data", "cold")?;
     assert_eq!(cluster.show("data")?.string("hold/kind")?, "cold");
     assert_eq!(cluster.json("volume space data")?.uint("referenced_bytes")?, 0);
@@ -105,12 +112,14 @@ fn a_volume_goes_hot_warm_cold_and_back_by_rule() -> Result<()> {
     }
     cluster.ctl(&format!("backup delete {} --yes", back_up(&cluster, "backup create tmp-attached")?))?;
     ensure!(cluster.json("backup prune")?.uint("freed_bytes")? > 0);
+    let before_recall = std::time::Instant::now();
     cluster.ctl("tier move data hot")?;
+    let age_ms = cluster.json("lifecycle run --dry-run --rule cool")?.uint("steps/0/age_ms")?;
+    ensure!(u128::from(age_ms) <= before_recall.elapsed().as_millis(), "a recall resets the age");
     check(&cluster, "data@old", &old)?;
     check(&cluster, "data", &current)?;
     assert_eq!(cluster.json("snapshot show data@old")?.string("labels/release")?, "1");
     assert_eq!(cluster.show("data")?.string("pool/name")?, "default");
-    assert_eq!(cluster.ctl("lifecycle run")?.matches("data").count(), 0, "a recall resets the age");
     ensure!(cluster.ctl("lifecycle events")?.contains("data to the cold tier by rule archive"));
 
     cluster.ctl("backup create data@old --full")?;

@@ -5,9 +5,11 @@
 mod example;
 
 use super::http::Https;
-use anyhow::{Context, Result, anyhow, ensure};
+use crate::backups::edit_record;
+use anyhow::{Result, anyhow, ensure};
 use backup::tiers::Standby;
-use backup::{Policy, TaskId};
+use backup::{Policy, VolumeStatus};
+use client::JobId;
 use client::records::Commit;
 use e2e::{Cluster, Host, Json, eventually};
 use serde_json::{Value, json};
@@ -23,7 +25,7 @@ fn clients_start_backups_and_the_cluster_warns_without_any_backup_daemon() -> Re
 
     runtime.block_on(example::run(&socket, "nas")).map_err(|error| anyhow!("{error}"))?;
     runtime.block_on(use_the_cache(&client))?;
-    use_the_http_api(&cluster, &api, |id| Ok(runtime.block_on(client.wait_for_task(id)).map(drop)?))?;
+    use_the_http_api(&cluster, &api, |id| Ok(runtime.block_on(client.wait_for_job(id)).map(drop)?))?;
     ensure!(warnings(&cluster)?.is_empty(), "{:?}", warnings(&cluster)?);
 
     cluster.ctl("backup policy create nightly --volumes survey --preset vm-30d --freeze missing")?;
@@ -32,10 +34,16 @@ fn clients_start_backups_and_the_cluster_warns_without_any_backup_daemon() -> Re
 
     cluster.kill("b1 b2 b3")?;
     let queued = post(&api, "/backups", &json!({"repository": "nas", "volumes": ["survey"]}), 200)?;
-    let task = format!("/tasks/{}", queued.string("job")?);
+    let task = format!("/jobs/{}", queued.string("jobs/0")?);
     post(&api, &format!("{task}/cancel"), &json!({}), 204)?;
     ensure!(get(&api, &task)?["state"] == "cancelled");
-    runtime.block_on(backdate(&client))?;
+    cluster.ctl("backup policy create forgotten --volumes survey-copy --preset vm-30d")?;
+    edit_record(&cluster, "nas/survey-copy", |status: &mut VolumeStatus| {
+        status.last.iter_mut().for_each(|last| last.taken_ms = 1)
+    })?;
+    edit_record(&cluster, "forgotten", |policy: &mut Policy| policy.created_ms = 0)?;
+    let standby = Standby { repository: "nas".into(), max_lag_ms: 1, ..Standby::default() };
+    runtime.block_on(Commit::new().put("remote", &standby).send(client.control()))?;
     let expected = ["BACKUP_FAILED", "BACKUP_OVERDUE", "STANDBY_LAGGING"];
     ensure!(warnings(&cluster)? == expected, "{:?}", warnings(&cluster)?);
     eventually(60, || {
@@ -86,17 +94,17 @@ async fn use_the_cache(client: &client::Cluster) -> Result<()> {
     settings.compress = true;
     client.configure_cache(settings.clone(), None).await?;
     let stored = client.cache_settings().await?;
-    ensure!(stored.compress && stored.generation == settings.generation + 1, "{stored:?}");
+    ensure!(stored == settings, "{stored:?}");
     settings.max_bytes = 1;
     ensure!(client.configure_cache(settings, None).await.is_err());
     ensure!(client.create_backup("typo", "survey").await.is_err_and(|error| error.is_not_found()));
     Ok(())
 }
 
-fn use_the_http_api(cluster: &Cluster, api: &Https, wait: impl Fn(TaskId) -> Result<()>) -> Result<()> {
+fn use_the_http_api(cluster: &Cluster, api: &Https, wait: impl Fn(JobId) -> Result<()>) -> Result<()> {
     let run = |path: &str, body: Value| {
         let task = post(api, path, &body, 200)?;
-        wait(TaskId::parse(task.string("job")?).context("not a task ID")?)
+        wait(JobId(task.string("jobs/0")?[1..].parse()?))
     };
     post(api, "/backups", &json!({"repository": "typo", "volumes": ["survey"]}), 404)?;
     run("/backups", json!({"repository": "nas", "volumes": ["survey-copy"]}))?;
@@ -110,12 +118,4 @@ fn use_the_http_api(cluster: &Cluster, api: &Https, wait: impl Fn(TaskId) -> Res
     ensure!(get(api, "/tiers")?.strings("tiers", "location")? == ["default", "nas"]);
     ensure!(get(api, "/repositories")?.strings("repositories", "name")? == ["nas"]);
     Ok(())
-}
-
-/// Writes a policy and a standby that have existed since 1970, because metad's clock cannot be advanced.
-async fn backdate(client: &client::Cluster) -> Result<()> {
-    let policy = client.list_backup_policies().await?.remove("nightly").context("no policy")?;
-    let standby = Standby { repository: "nas".into(), max_lag_ms: 1, ..Standby::default() };
-    let commit = Commit::new().put("forgotten", &Policy { created_ms: 0, ..policy }).put("remote", &standby);
-    Ok(commit.send(client.control()).await.map(drop)?)
 }

@@ -1,6 +1,6 @@
 //! The state that metad keeps for clients that manage volumes, such as the backup daemons.
 //!
-//! - A *record* is a small document that metad replicates without interpreting it. Versions let several daemons
+//! - A *record* is one object of the crate `backup`, such as a repository or a task. Versions let several daemons
 //!   compete for one.
 //! - A [`Hold`] keeps guests away from a volume whose contents are absent or belong to such a daemon.
 //! - A volume's [`Activity`] says when guests have used it, for lifecycle rules.
@@ -23,6 +23,7 @@ use crate::state::apply::Decision;
 use crate::state::changelog::Change;
 use crate::state::event::EventKind;
 use crate::state::rows::Key;
+use backup::{Object, Record as _, Task, TaskCounter};
 use proto::compat::FeatureLevel;
 use proto::{BranchId, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -34,9 +35,9 @@ const VALUE_MAX: usize = 256 << 10;
 const COMMIT_MAX: usize = 1 << 20;
 const TEXT_MAX: usize = 1000;
 /// The label that a snapshot of a held volume must have. It shows that the holder has requested the snapshot.
-pub const HELD_LABEL: &str = "blockd.held";
+pub const HELD_LABEL: &str = backup::labels::HELD;
 /// Marks a snapshot that a backup daemon keeps for itself. It does not stand in the way of deleting its volume.
-pub(crate) const BACKUP_LABEL: &str = "blockd.backup-policy";
+pub(crate) const BACKUP_LABEL: &str = backup::labels::MANAGED;
 /// The backup daemons trust the labels whose keys begin like this, so only an administrator of the cluster may set them.
 pub const RESERVED_LABELS: [&str; 3] = ["blockd.backup", HELD_LABEL, "blockd.task"];
 const ATTACHES_KEPT: usize = 32;
@@ -101,18 +102,35 @@ pub struct Records {
     pub(super) rows: BTreeMap<(u64, u32), Record>,
     /// The row of each key.
     by_key: BTreeMap<String, (u64, u32)>,
+    /// The values of `rows`.
+    decoded: backup::Records,
     pub(super) holds: BTreeMap<VolumeId, Hold>,
     pub(super) activities: BTreeMap<VolumeId, Activity>,
 }
 
 impl Records {
     pub(super) fn insert(&mut self, record: Record) {
+        self.decoded.insert(&record.key, &record.value, record.version);
         self.by_key.insert(record.key.clone(), record.row);
         self.rows.insert(record.row, record);
     }
 }
 
 impl Commit {
+    /// Checks the limits, and that each written record is of a known kind and is valid. The leader calls this before it
+    /// proposes the commit, because the effect of a released command cannot change.
+    pub fn check(&self) -> Result<(), AdminRefusal> {
+        self.validate()?;
+        for (key, json) in self.writes.iter().filter_map(|(key, json)| Some((key, json.as_ref()?))) {
+            // The decoder's error may quote a secret.
+            let invalid = || RecordRefusal::Invalid {
+                problem: format!("{key} does not have the form of any known record"),
+            };
+            Object::decode(key, json).and_then(Result::ok).ok_or_else(invalid)?.validate()?;
+        }
+        Ok(())
+    }
+
     fn validate(&self) -> Result<(), RecordRefusal> {
         let invalid = |problem: &str| Err(RecordRefusal::Invalid { problem: problem.into() });
         let is_key = |key: &String| {
@@ -135,6 +153,11 @@ impl Commit {
 }
 
 impl MetaState {
+    /// Returns the state of backups, standbys, tiers and the read cache.
+    pub fn backups(&self) -> &backup::Records {
+        &self.records.decoded
+    }
+
     /// Returns the records whose key starts with `prefix`, by key.
     pub fn records<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Record> + 'a {
         let keys = self
@@ -201,6 +224,7 @@ impl MetaState {
         if let Some((key, _)) = commit.expected.iter().find(|(key, expected)| version(key) != **expected) {
             return Err(RecordRefusal::Conflict { key: key.clone() }.into());
         }
+        let last_job = self.last_job_after(commit)?;
         let mut holds = Vec::new();
         for (&volume, hold) in
             commit.holds.iter().filter(|(volume, hold)| self.hold(**volume) != hold.as_ref())
@@ -208,11 +232,13 @@ impl MetaState {
             holds.push((volume, self.check_hold_change(volume)?, hold));
         }
         holds.into_iter().for_each(|(volume, branch, hold)| self.set_hold(at, volume, branch, hold.clone()));
+        self.header.last_job = last_job;
         let version = self.applied().0;
         for (position, (key, value)) in (0..).zip(&commit.writes) {
             let old = self.records.by_key.remove(key);
             let row = old.unwrap_or((version, position));
             self.records.rows.remove(&row);
+            self.records.decoded.remove(key);
             if let Some(value) = value {
                 self.records.insert(Record { key: key.clone(), value: value.clone(), version, row });
             }
@@ -220,6 +246,26 @@ impl MetaState {
         }
         commit.event.iter().for_each(|event| self.log_event(at, EventKind::Record(event.clone())));
         Ok(AdminResponse::Committed { version })
+    }
+
+    /// From feature level 4 on, a new task takes its number from the counter of all jobs. Returns the counter's new
+    /// value, or a conflict if another job has taken one of the numbers since the leader chose them.
+    fn last_job_after(&self, commit: &Commit) -> Result<u64, RecordRefusal> {
+        let mut last = self.header.last_job;
+        if self.level() < FeatureLevel::PROPERTIES {
+            return Ok(last);
+        }
+        for (key, _) in commit.writes.iter().filter(|(_, value)| value.is_some()) {
+            let new = key
+                .strip_prefix(Task::PREFIX)
+                .filter(|_| self.record(key).is_none())
+                .and_then(|name| name.parse().ok());
+            if key == TaskCounter::PREFIX || new.is_some_and(|number| number <= last) {
+                return Err(RecordRefusal::Conflict { key: key.clone() });
+            }
+            last = new.unwrap_or(last);
+        }
+        Ok(last)
     }
 
     /// Checks that the volume's hold may change now, and returns the volume's branch.

@@ -298,7 +298,7 @@ impl Fleet {
         }
     }
 
-    fn commit(&mut self, proposal: Proposal, command: &Command) -> ServiceEvent {
+    pub fn commit(&mut self, proposal: Proposal, command: &Command) -> ServiceEvent {
         if self.no_quorum {
             return ServiceEvent::ProposalFailed { proposal };
         }

@@ -1,6 +1,7 @@
 //! Tests of the leader service, which run it against the fake nodes of a `Fleet`.
 
 mod auto_balance;
+mod backups;
 mod catalog;
 mod clock_jumps;
 mod closing;

@@ -22,15 +22,22 @@ fn hold(fleet: &mut Fleet, name: &str, ticket: Option<u64>) -> Result<(), ErrorC
 #[test]
 fn a_record_is_written_only_at_the_expected_version() {
     let mut fleet = fleet(3);
-    ["a/1", "a/2", "b"].into_iter().for_each(|key| write(&mut fleet, key, 0, Some("first")).unwrap());
-    let version = fleet.state.record("a/1").unwrap().version;
-    assert_eq!(write(&mut fleet, "a/1", 0, Some("second")), Err(ErrorCode::RECORD_CHANGED));
-    write(&mut fleet, "a/1", version, Some("second")).unwrap();
-    assert_eq!(write(&mut fleet, "a/1", version, None), Err(ErrorCode::RECORD_CHANGED));
-    assert_eq!(write(&mut fleet, "a b", 0, Some("")), Err(ErrorCode::INVALID_RECORD));
-    assert_eq!(Vec::from_iter(fleet.state.records("a/").map(|record| &*record.value)), ["second", "first"]);
-    let version = fleet.state.record("b").unwrap().version;
-    write(&mut fleet, "b", version, None).unwrap();
+    ["backup/age-reset/1", "backup/age-reset/2", "backup/task-counter"]
+        .into_iter()
+        .for_each(|key| write(&mut fleet, key, 0, Some("1")).unwrap());
+    let version = fleet.state.record("backup/age-reset/1").unwrap().version;
+    assert_eq!(write(&mut fleet, "backup/age-reset/1", 0, Some("2")), Err(ErrorCode::RECORD_CHANGED));
+    write(&mut fleet, "backup/age-reset/1", version, Some("2")).unwrap();
+    assert_eq!(write(&mut fleet, "backup/age-reset/1", version, None), Err(ErrorCode::RECORD_CHANGED));
+    for key in ["backup/age-reset/a b", "unknown", "backup/policy/p"] {
+        assert_eq!(write(&mut fleet, key, 0, Some("1")), Err(ErrorCode::INVALID_RECORD), "{key}");
+    }
+    assert_eq!(
+        Vec::from_iter(fleet.state.records("backup/age-reset/").map(|record| &*record.value)),
+        ["2", "1"]
+    );
+    let version = fleet.state.record("backup/task-counter").unwrap().version;
+    write(&mut fleet, "backup/task-counter", version, None).unwrap();
     assert_eq!(fleet.state.records("").count(), 2);
     assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
 }

@@ -6,14 +6,7 @@ use std::str::FromStr;
 /// Conditions on labels, all of which must hold.
 ///
 /// The conditions are separated by commas. Each is `KEY=VALUE`, `KEY!=VALUE`, `KEY` (the label exists) or `!KEY`.
-///
-/// ```
-/// # use client::{selector::Selector, v1::VolumeSummary};
-/// let selector: Selector = "app=shop,!temporary".parse()?;
-/// let labels = [("app".to_owned(), "shop".to_owned())].into();
-/// assert!(selector.matches(&VolumeSummary { labels, ..Default::default() }));
-/// # Ok::<(), client::selector::InvalidSelector>(())
-/// ```
+/// An example is `app=shop,!temporary`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Selector(Vec<Condition>);
 

@@ -1,14 +1,10 @@
 //! Which tier each volume is in, and what the lifecycle rules ask for. See `docs/guides/lifecycle.md`.
-//!
-//! `blockctl` shows the same [`plan`] that the backup daemons carry out.
 
-use crate::control::{Control, ControlError, Rpc, request_id};
-use crate::selector::Selector;
-use crate::{records, v1};
-use api::dry_run;
-use backup::tiers::{Action, AgeReset, ColdVolume, Rule, Tier, TierConfig};
-use backup::{Records, Stored, labels, matches_pattern};
-use proto::text::{format_size, parse_duration};
+use super::{Action, AgeReset, ColdVolume, Rule, Tier, TierConfig};
+use crate::{Records, Stored, labels, matches_pattern};
+use proto::text::format_size;
+use schema::selector::Selector;
+use schema::v1;
 use std::collections::BTreeMap;
 
 const DAY_MS: u64 = 86_400_000;
@@ -17,12 +13,10 @@ const ACCESS_WINDOW_MS: u64 = 30 * DAY_MS;
 /// The number of attaches that metad remembers for each volume.
 const ATTACHES_KEPT: usize = 32;
 
-type Result<T> = std::result::Result<T, ControlError>;
-
 /// The volumes, and the records that assign them to tiers.
 #[derive(Clone, Debug, Default)]
 pub struct Inventory {
-    /// The records below [`backup::WATCHED`].
+    /// The records.
     pub records: Records,
     /// The volumes, without those in the trash.
     pub volumes: Vec<v1::VolumeSummary>,
@@ -50,6 +44,38 @@ pub struct Step {
 }
 
 impl Step {
+    /// Returns the step in the API.
+    #[must_use]
+    pub fn to_api(&self) -> v1::LifecycleStep {
+        v1::LifecycleStep {
+            object: self.object(),
+            volume_id: self.volume_id,
+            rule: self.rule.clone(),
+            action: self.action.to_api().into(),
+            age_ms: self.age_ms,
+            bytes: self.bytes,
+            obstacle: self.obstacle.clone(),
+        }
+    }
+
+    /// Returns the step, unless its action is unknown.
+    #[must_use]
+    pub fn from_api(step: v1::LifecycleStep) -> Option<Step> {
+        let action = Action::from_api(step.action())?;
+        let v1::LifecycleStep { object, volume_id, rule, age_ms, bytes, obstacle, .. } = step;
+        let mut names = object.split('@').map(String::from);
+        Some(Step {
+            rule,
+            volume: names.next()?,
+            volume_id,
+            snapshot: names.next(),
+            action,
+            age_ms,
+            bytes,
+            obstacle,
+        })
+    }
+
     /// Returns `VOLUME` or `VOLUME@SNAPSHOT`.
     #[must_use]
     pub fn object(&self) -> String {
@@ -58,17 +84,6 @@ impl Step {
 }
 
 impl Inventory {
-    /// Fetches the inventory.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`Control::call`].
-    pub async fn fetch(control: &Control) -> Result<Inventory> {
-        let records = records::read(control, backup::WATCHED).await?;
-        let volumes = control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
-        Ok(Inventory { records, volumes })
-    }
-
     /// Returns the settings of a tier, if it has been set up.
     #[must_use]
     pub fn config(&self, tier: Tier) -> Option<TierConfig> {
@@ -104,7 +119,7 @@ impl Inventory {
     /// # Errors
     ///
     /// Returns a clause that says why it cannot.
-    pub fn admit(&self, tier: Tier, bytes: u64) -> std::result::Result<TierConfig, String> {
+    pub fn admit(&self, tier: Tier, bytes: u64) -> Result<TierConfig, String> {
         let config = self.config(tier).ok_or_else(|| format!("the {tier} tier has not been set up"))?;
         match config.max_bytes.filter(|max| self.usage(tier).1.saturating_add(bytes) > *max) {
             Some(max) => Err(format!("the {tier} tier would exceed its maximum of {}", format_size(max))),
@@ -113,7 +128,8 @@ impl Inventory {
     }
 
     /// Returns what `rules` ask for at the time `now_ms`. `snapshots` are those of all volumes.
-    fn evaluate(&self, rules: &[Stored<Rule>], snapshots: &[v1::Snapshot], now_ms: u64) -> Vec<Step> {
+    #[must_use]
+    pub fn evaluate(&self, rules: &[Stored<Rule>], snapshots: &[v1::Snapshot], now_ms: u64) -> Vec<Step> {
         let mut by_volume: BTreeMap<&str, Vec<&v1::Snapshot>> = BTreeMap::new();
         for (name, snapshot) in
             snapshots.iter().filter_map(|snapshot| Some((snapshot.name.as_ref()?, snapshot)))
@@ -257,67 +273,10 @@ fn snapshot_step(
     })
 }
 
-/// Returns metad's refusal if a volume is attached or published, or has clones or a protected snapshot. Such a volume
-/// must not lose its local data. Nothing is changed.
-///
-/// # Errors
-///
-/// Fails if metad is unreachable.
-pub async fn check_unneeded(control: &Control, volume: &str) -> Result<Option<Box<v1::ErrorDetail>>> {
-    // A deletion has exactly these conditions, and metad also knows the clones that no snapshot lists.
-    let request = v1::DeleteVolumeRequest {
-        name: volume.into(),
-        with_snapshots: true,
-        request_id: request_id(),
-        ..Default::default()
-    };
-    let run = request_id().into_iter().fold(0, |id, byte| id << 8 | u128::from(byte));
-    let dry = async |rpc: &mut Rpc, request: v1::DeleteVolumeRequest| {
-        dry_run::outcome(rpc.delete_volume(dry_run::request(request, Some(run))).await)
-    };
-    match control.call(request, dry).await {
-        Err(ControlError::Refused(detail)) => Ok(Some(detail)),
-        result => result.map(|_| None),
-    }
-}
-
-/// Returns what the enabled rules ask for at the time `now_ms`, or what the rule `only` does even if it is disabled.
-///
-/// # Errors
-///
-/// Fails like [`Control::call`].
-pub async fn plan(control: &Control, only: Option<&str>, now_ms: u64) -> Result<Vec<Step>> {
-    let inventory = Inventory::fetch(control).await?;
-    let mut rules = inventory.records.all::<Rule>();
-    rules.retain(|rule| {
-        only.map_or(rule.value.enabled, |name| rule.name == name) && rule.value.validate().is_ok()
-    });
-    let snapshots = control.call(v1::ListSnapshotsRequest::default(), Rpc::list_snapshots).await?.snapshots;
-    let settings = control.call(v1::GetConfigRequest {}, Rpc::get_config).await?.settings;
-    let trash = settings.iter().find(|setting| setting.key == "trash");
-    let has_trash = trash.is_some_and(|trash| parse_duration(&trash.value).is_ok_and(|time| !time.is_zero()));
-    let mut steps = inventory.evaluate(&rules, &snapshots, now_ms);
-    let mut busy = Vec::new();
-    if steps.iter().any(|step| step.snapshot.is_some()) {
-        busy = control.call(v1::SampleRequest {}, Rpc::sample).await?.volumes;
-    }
-    for step in steps.iter_mut().filter(|step| step.obstacle.is_none()) {
-        step.obstacle = match step.action {
-            _ if step.snapshot.is_some() => {
-                busy.iter().any(|sample| sample.name == step.object()).then(|| "it is being read".into())
-            }
-            Action::Move(Tier::Hot | Tier::Warm) => None,
-            Action::Delete if !has_trash => Some("the cluster has no trash (trash=0)".into()),
-            _ => check_unneeded(control, &step.volume).await?.map(|refusal| refusal.message),
-        };
-    }
-    Ok(steps)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use backup::Record;
+    use crate::Record;
 
     fn rule(name: &str, days: u64, action: Action) -> Stored<Rule> {
         let value = Rule {

@@ -1,0 +1,136 @@
+//! The inputs of every decision about backups, and the checks that several calls share.
+
+use crate::scope::Scope;
+use crate::service::Service;
+use crate::status::volume_line;
+use backup::tiers::plan::Inventory;
+use backup::{Catalog, CatalogEntry, Records, RepositoryConfig, RepositoryStatus};
+use meta::{AdminRefusal, MetaState};
+use proto::error::{ErrorCode, Failure};
+use proto::{VolumeId, exit};
+use schema::v1;
+use std::collections::{BTreeMap, BTreeSet};
+use tenancy::roles::privileges::Privilege;
+
+pub type Result<T> = std::result::Result<T, AdminRefusal>;
+
+/// The values that only the I/O layer can supply.
+#[derive(Clone, PartialEq, Eq, Default)]
+pub struct Inputs {
+    /// The bytes that one copy of each volume occupies. Only the calls about tiers need them.
+    pub used: BTreeMap<VolumeId, u64>,
+    /// The snapshots that are being read, as `VOLUME@SNAPSHOT`. Only `PlanLifecycle` needs them.
+    pub being_read: BTreeSet<String>,
+    /// Bytes from a cryptographic random number generator.
+    pub random: [u8; 32],
+}
+
+pub struct Context<'a> {
+    pub service: &'a Service,
+    pub state: &'a MetaState,
+    pub records: &'a Records,
+    /// The cluster's clock in Unix milliseconds.
+    pub now_ms: u64,
+    pub inputs: Inputs,
+    /// `None` if the caller may do everything.
+    scope: Option<Scope<'a>>,
+}
+
+/// Returns the refusal of a malformed argument.
+pub fn invalid(message: impl Into<String>, fix: &str) -> AdminRefusal {
+    Failure::new(ErrorCode::USAGE, message).fix(fix).into()
+}
+
+/// Checks the name of a repository, a policy, a rule or a hook.
+pub fn check_name(name: &str) -> Result<()> {
+    let fix = "use at most 64 letters, digits, '-', '_' or '.', and do not begin with '-' or '.'";
+    if backup::is_valid_name(name) {
+        Ok(())
+    } else {
+        Err(invalid(format!("{name:?} is not a valid name"), fix))
+    }
+}
+
+impl<'a> Context<'a> {
+    pub fn new(
+        service: &'a Service,
+        state: &'a MetaState,
+        scope: Option<Scope<'a>>,
+        inputs: Inputs,
+    ) -> Context<'a> {
+        Context { service, state, records: state.backups(), now_ms: service.stamp_ms(), inputs, scope }
+    }
+
+    pub fn require(&self, privilege: Privilege) -> Result<()> {
+        self.scope.as_ref().map_or(Ok(()), |scope| scope.require(privilege))
+    }
+
+    /// Returns whether the caller is confined to a project.
+    pub fn is_confined(&self) -> bool {
+        self.scope.as_ref().is_some_and(Scope::is_confined)
+    }
+
+    /// Returns the current name of a backup's volume, if this cluster has that volume, perhaps in the trash. The name in
+    /// the backup proves nothing: another cluster or a deleted project may have had the same one.
+    pub fn origin(&self, backup: &CatalogEntry) -> Option<&str> {
+        let is_own =
+            u128::from_str_radix(&backup.cluster_id, 16) == Ok(self.state.header().cluster.as_ref()?.id.0);
+        Some(&self.state.any_volume(VolumeId(backup.volume_id)).filter(|_| is_own)?.name)
+    }
+
+    /// Returns whether the caller may know of a backup. For a project's member, its volume must have been in the project
+    /// then, and must be there now.
+    pub fn sees(&self, backup: &CatalogEntry) -> bool {
+        let Some(scope) = self.scope.as_ref().filter(|scope| scope.is_confined()) else { return true };
+        scope.contains(&backup.volume) && self.origin(backup).is_some_and(|name| scope.contains(name))
+    }
+
+    /// Returns the name of a repository that exists. Without a `name`, the cluster must have only one.
+    pub fn repository(&self, name: Option<&str>) -> Result<String> {
+        let names = Vec::from_iter(self.records.named::<RepositoryConfig>().map(|(name, _)| name));
+        let refusal = |message: &str| Failure::new(ErrorCode::UNKNOWN_REPOSITORY, message);
+        let failure = match (name, &names[..]) {
+            (Some(name), _) if names.contains(&name) => return Ok(name.into()),
+            (None, [name]) => return Ok((*name).into()),
+            (Some(name), _) => {
+                refusal(&format!("repository {name} does not exist")).fix("blockctl repository list")
+            }
+            (None, []) => refusal("the cluster has no backup repository")
+                .with_exit(exit::PRECONDITION)
+                .fix("blockctl repository add NAME URL"),
+            (None, _) => refusal("the cluster has several backup repositories")
+                .with_exit(exit::USAGE)
+                .fix(format!("add --repository with one of {}", names.join(", "))),
+        };
+        Err(failure.into())
+    }
+
+    pub fn catalogs(&self, repository: &str) -> impl Iterator<Item = &'a Catalog> {
+        self.records.values::<Catalog>().filter(move |catalog| catalog.repository == repository)
+    }
+
+    /// Returns the IDs of the repository's damaged backups.
+    pub fn damaged(&self, repository: &str) -> &'a [String] {
+        self.records.find::<RepositoryStatus>(repository).map_or(&[], |status| &status.damaged)
+    }
+
+    pub fn volume(&self, id: VolumeId) -> v1::VolumeSummary {
+        v1::VolumeSummary { used: self.inputs.used.get(&id).copied(), ..volume_line(self.state, id) }
+    }
+
+    /// Returns the volumes outside the trash, by name.
+    pub fn volumes(&self) -> Vec<v1::VolumeSummary> {
+        let mut volumes = Vec::from_iter(self.state.volumes().keys().map(|id| self.volume(*id)));
+        volumes.sort_by(|a, b| a.name.cmp(&b.name));
+        volumes
+    }
+
+    pub fn inventory(&self) -> Inventory {
+        Inventory { records: self.records.clone(), volumes: self.volumes() }
+    }
+
+    /// Refuses a volume that must not lose its local data. A deletion has exactly the same conditions.
+    pub fn check_unneeded(&self, volume: VolumeId) -> Result<()> {
+        self.state.check_delete(self.now_ms, volume, None, true, false).map(drop)
+    }
+}

@@ -1,0 +1,119 @@
+//! The calls about lifecycle rules, and their hourly run.
+
+use super::context::{Context, Result, check_name};
+use super::plan::Plan;
+use crate::status::snapshot_views;
+use backup::tiers::plan::Step;
+use backup::tiers::{Action, LifecycleStatus, Rule, Tier, TierWork};
+use backup::{Stored, Work};
+use proto::VolumeId;
+use proto::error::{ErrorCode, Failure};
+use schedule::calendar::HOUR;
+use schema::v1;
+
+fn find(cx: &Context, name: &str) -> Result<Stored<Rule>> {
+    let missing = || {
+        Failure::new(ErrorCode::NOT_FOUND, format!("No such rule: {name}"))
+            .fix("blockctl lifecycle rule list")
+    };
+    Ok(cx.records.get(name).ok_or_else(missing)?)
+}
+
+fn enabled(cx: &Context) -> Vec<Stored<Rule>> {
+    cx.records
+        .all::<Rule>()
+        .into_iter()
+        .filter(|rule| rule.value.enabled && rule.value.validate().is_ok())
+        .collect()
+}
+
+pub fn list_lifecycle_rules(cx: &Context, _: v1::ListRequest) -> Result<v1::LifecycleRules> {
+    Ok(v1::LifecycleRules {
+        rules: cx.records.named::<Rule>().map(|(name, rule)| rule.to_api(name)).collect(),
+    })
+}
+
+pub fn set_lifecycle_rule<'a>(cx: &'a Context, request: v1::SetLifecycleRuleRequest) -> Result<Plan<'a>> {
+    let message = request.rule.unwrap_or_default();
+    let name = &message.name;
+    check_name(name)?;
+    let refusal = |cause| {
+        Failure::new(ErrorCode::INVALID_TIER_OR_RULE, format!("rule {name} is not valid"))
+            .cause(cause)
+            .fix("blockctl lifecycle rule set --help")
+    };
+    let rule = Rule::from_api(&message).ok_or_else(|| refusal("its action or its tier is unknown"))?;
+    // This must precede the encoding, which would drop a condition that is not a number.
+    rule.validate().map_err(refusal)?;
+    let plan = Plan::new(cx).report("LifecycleRuleSet", format!("Set rule {name}: {}", rule.describe()));
+    Ok(plan.put(name, &Rule { changed_ms: cx.now_ms, ..rule }))
+}
+
+pub fn enable_lifecycle_rule<'a>(
+    cx: &'a Context,
+    request: v1::EnableLifecycleRuleRequest,
+) -> Result<Plan<'a>> {
+    let v1::EnableLifecycleRuleRequest { name, enabled, .. } = request;
+    let rule = Rule { enabled, changed_ms: cx.now_ms, ..find(cx, &name)?.value };
+    let verb = if enabled { "Enabled" } else { "Disabled" };
+    Ok(Plan::new(cx).put(&name, &rule).report("LifecycleRuleSet", format!("{verb} rule {name}")))
+}
+
+pub fn delete_lifecycle_rule<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<Plan<'a>> {
+    let name = find(cx, &request.name)?.name;
+    Ok(Plan::new(cx).delete::<Rule>(&name).report("LifecycleRuleSet", format!("Deleted rule {name}")))
+}
+
+/// Returns why a step must not be taken now.
+fn obstacle(cx: &Context, step: &Step) -> Option<String> {
+    match step.action {
+        _ if step.obstacle.is_some() => step.obstacle.clone(),
+        _ if !cx.service.clock_is_trusted(cx.state) => {
+            Some("the nodes have not confirmed the leader's clock".into())
+        }
+        _ if !cx.state.is_clock_steady(cx.now_ms) => Some("the clock has jumped within the last hour".into()),
+        _ if step.snapshot.is_some() => {
+            cx.inputs.being_read.contains(&step.object()).then(|| "it is being read".into())
+        }
+        Action::Move(Tier::Hot | Tier::Warm) => None,
+        Action::Delete if cx.state.settings().trash_ms == 0 => {
+            Some("the cluster has no trash (trash=0)".into())
+        }
+        _ => cx.check_unneeded(VolumeId(step.volume_id)).err().map(|refusal| refusal.message()),
+    }
+}
+
+pub fn plan_lifecycle(cx: &Context, request: v1::PlanLifecycleRequest) -> Result<v1::LifecyclePlan> {
+    let rules = match &request.rule {
+        Some(name) => vec![find(cx, name)?],
+        None => enabled(cx),
+    };
+    let steps = cx.inventory().evaluate(
+        &rules,
+        &snapshot_views(cx.state, None),
+        cx.now_ms.saturating_add(request.later_ms),
+    );
+    let steps = steps.iter().map(|step| v1::LifecycleStep { obstacle: obstacle(cx, step), ..step.to_api() });
+    Ok(v1::LifecyclePlan { steps: steps.collect() })
+}
+
+pub fn run_lifecycle<'a>(cx: &'a Context, _: v1::ActionRequest) -> Result<Plan<'a>> {
+    Ok(Plan::new(cx).start([Work::Tier(TierWork::Lifecycle)]))
+}
+
+/// Evaluates the rules every hour, and starts a run if they may have something to do.
+pub fn due<'a>(cx: &'a Context) -> Option<Plan<'a>> {
+    let mut rules = enabled(cx);
+    // A changed rule waits for an hour, in which its author can try it with a dry run.
+    let changed_ms = rules.iter().map(|rule| rule.value.changed_ms).max()?;
+    let run_ms = cx.records.value::<LifecycleStatus>("").unwrap_or_default().run_ms;
+    if [changed_ms, run_ms].iter().any(|time| cx.now_ms.abs_diff(*time) < HOUR) {
+        return None;
+    }
+    // The sizes are not known here, so each rule is tried alone and without them. The run asks for the exact steps.
+    rules.iter_mut().for_each(|rule| rule.value.min_bytes = None);
+    let (inventory, snapshots) = (cx.inventory(), snapshot_views(cx.state, None));
+    let mut steps = rules.chunks(1).flat_map(|rule| inventory.evaluate(rule, &snapshots, cx.now_ms));
+    let work = steps.any(|step| obstacle(cx, &step).is_none()).then_some(Work::Tier(TierWork::Lifecycle));
+    Some(Plan::new(cx).put("", &LifecycleStatus { run_ms: cx.now_ms }).start_unless_pending(work))
+}

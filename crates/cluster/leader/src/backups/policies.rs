@@ -1,0 +1,243 @@
+//! The calls about backup policies, and the work that a policy has due.
+
+use super::context::{Context, Result, check_name, invalid};
+use super::plan::Plan;
+use backup::{
+    BackupWork, DrillResult, DrillWork, Drills, Hooks, Policy, PolicyStatus, Record, RepositoryConfig,
+    Schedule, Task, VolumeStatus, Work, volume_record_name,
+};
+use proto::error::{ErrorCode, Failure};
+use proto::exit;
+use proto::text::{count, format_date};
+use schedule::calendar::{HOUR, MINUTE};
+use schema::v1;
+
+/// The most backups or drills that one plan starts, which keeps its commit below the limit of 1 MiB.
+const TASKS_MAX: usize = 800;
+
+fn find<'a>(cx: &'a Context, name: &str) -> Result<&'a Policy> {
+    let missing = || {
+        Failure::new(ErrorCode::UNKNOWN_BACKUP_POLICY, format!("backup policy {name} does not exist"))
+            .fix("blockctl backup policy list")
+    };
+    Ok(cx.records.find(name).ok_or_else(missing)?)
+}
+
+fn spec(name: &str, policy: &Policy) -> v1::BackupPolicySpec {
+    let (hooks, drills) = (policy.hooks.as_ref(), policy.drills.as_ref());
+    v1::BackupPolicySpec {
+        name: name.into(),
+        repository: Some(policy.repository.clone()),
+        volumes: policy.volumes.clone(),
+        selector: policy.selector.clone(),
+        group: policy.group,
+        schedule: policy.schedule.text().into(),
+        keep: Some(policy.keep.into()),
+        keep_local: policy.keep_local,
+        freeze: hooks.and_then(|hooks| hooks.freeze.clone()),
+        thaw: hooks.and_then(|hooks| hooks.thaw.clone()),
+        hook_timeout_ms: hooks.map(|hooks| hooks.timeout_ms),
+        drill_schedule: drills.map(|drills| drills.schedule.text().into()),
+        drill_command: drills.and_then(|drills| drills.command.clone()),
+        drill_timeout_ms: drills.map(|drills| drills.timeout_ms),
+        bwlimit: policy.bwlimit,
+    }
+}
+
+fn results(cx: &Context, repository: &str, volume: String) -> v1::SelectedVolume {
+    let name = volume_record_name(repository, &volume);
+    let status: VolumeStatus = cx.records.value(&name).unwrap_or_default();
+    v1::SelectedVolume {
+        volume,
+        backup: status.last.map(|backup| backup.to_api(cx.damaged(repository))),
+        failure: status.failure.map(|failure| failure.message),
+        drill: cx.records.find(&name).map(DrillResult::to_api),
+    }
+}
+
+pub fn list_backup_policies(cx: &Context, _: v1::ListRequest) -> Result<v1::BackupPolicies> {
+    let (backups, drills) = (cx.records.overdue_backups(cx.now_ms), cx.records.overdue_drills(cx.now_ms));
+    let volumes = cx.volumes();
+    let policies = cx.records.named::<Policy>().map(|(name, policy)| {
+        let run: PolicyStatus = cx.records.value(name).unwrap_or_default();
+        let selected = policy.selected_volumes(&volumes).into_iter();
+        v1::BackupPolicy {
+            spec: Some(spec(name, policy)),
+            selected: selected.map(|volume| results(cx, &policy.repository, volume)).collect(),
+            last_run_ms: run.run_ms,
+            next_run_ms: policy.next_run_ms(&run),
+            overdue: backups.iter().any(|case| case.policy == name),
+            drill_overdue: drills.iter().any(|case| case.policy == name),
+        }
+    });
+    Ok(v1::BackupPolicies { policies: policies.collect() })
+}
+
+fn parse(cx: &Context, spec: v1::BackupPolicySpec) -> Result<Policy> {
+    let schedule = |text: &str| {
+        Schedule::parse(text).map_err(|error| invalid(error.to_string(), "correct the schedule"))
+    };
+    if spec.volumes.is_empty() && spec.selector.is_none() {
+        return Err(invalid(
+            "the policy names no volumes",
+            "give a selector or a pattern, such as * for all volumes",
+        ));
+    }
+    if spec.drill_command.is_some() && spec.drill_schedule.is_none() {
+        return Err(invalid(
+            "the policy has a command for drills, but no drills",
+            "give a schedule for them",
+        ));
+    }
+    let hooks =
+        Hooks { freeze: spec.freeze, thaw: spec.thaw, timeout_ms: spec.hook_timeout_ms.unwrap_or(MINUTE) };
+    let drills = |schedule| Drills {
+        schedule,
+        command: spec.drill_command,
+        timeout_ms: spec.drill_timeout_ms.unwrap_or(HOUR),
+    };
+    Ok(Policy {
+        repository: cx.repository(spec.repository.as_deref())?,
+        volumes: spec.volumes,
+        selector: spec.selector,
+        group: spec.group,
+        schedule: schedule(&spec.schedule)?,
+        keep: spec.keep.unwrap_or_default().into(),
+        keep_local: spec.keep_local,
+        hooks: (hooks.freeze.is_some() || hooks.thaw.is_some()).then_some(hooks),
+        drills: spec.drill_schedule.as_deref().map(schedule).transpose()?.map(drills),
+        bwlimit: spec.bwlimit,
+        created_ms: cx.now_ms,
+    })
+}
+
+pub fn set_backup_policy<'a>(cx: &'a Context, request: v1::SetBackupPolicyRequest) -> Result<Plan<'a>> {
+    let spec = request.spec.unwrap_or_default();
+    let (name, exists) = (spec.name.clone(), find(cx, &spec.name).is_ok());
+    check_name(&name)?;
+    if exists && !request.replace {
+        let failure =
+            Failure::new(ErrorCode::UNKNOWN_BACKUP_POLICY, format!("backup policy {name} already exists"));
+        return Err(failure.with_exit(exit::CONFLICT).fix("add --replace, or choose another name").into());
+    }
+    let (policy, verb) = (parse(cx, spec)?, if exists { "Replaced" } else { "Created" });
+    let volumes = count(policy.selected_volumes(&cx.volumes()).len(), "volume");
+    let next = policy.next_run_ms(&PolicyStatus::default()).map(format_date).unwrap_or_default();
+    let message =
+        format!("{verb} backup policy {name}, which now selects {volumes}. It next runs at {next}.");
+    Ok(Plan::new(cx)
+        .depend_on(RepositoryConfig::key(&policy.repository))
+        .put(&name, &policy)
+        .report("BackupPolicyCreated", message))
+}
+
+pub fn delete_backup_policy<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<Plan<'a>> {
+    let name = &request.name;
+    find(cx, name)?;
+    let message = format!("Deleted backup policy {name}; its backups and snapshots were kept");
+    Ok(Plan::new(cx)
+        .delete::<Policy>(name)
+        .delete::<PolicyStatus>(name)
+        .report("BackupPolicyDeleted", message))
+}
+
+/// Every backup gets a task that the caller can follow, even if an equal one is queued.
+pub fn run_backup_policy<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<Plan<'a>> {
+    let (name, policy) = (&request.name, find(cx, &request.name)?);
+    Ok(backups(cx, name, policy, new_run(cx, name, policy), &[]))
+}
+
+fn new_run(cx: &Context, name: &str, policy: &Policy) -> PolicyStatus {
+    let volumes = policy.selected_volumes(&cx.volumes());
+    PolicyStatus {
+        run_ms: cx.now_ms,
+        unsubmitted: volumes.len(),
+        volumes,
+        ..cx.records.value(name).unwrap_or_default()
+    }
+}
+
+/// Starts the next backups of a run, except for those that are `queued`.
+fn backups<'a>(
+    cx: &'a Context,
+    name: &str,
+    policy: &Policy,
+    run: PolicyStatus,
+    queued: &[&Work],
+) -> Plan<'a> {
+    let backup = |volumes: &[String]| {
+        Work::Backup(BackupWork {
+            repository: policy.repository.clone(),
+            volumes: volumes.to_vec(),
+            policy: Some(name.into()),
+            hooks: policy.hooks.clone(),
+            bwlimit: policy.bwlimit,
+            ..BackupWork::default()
+        })
+    };
+    let rest = &run.volumes[run.volumes.len().saturating_sub(run.unsubmitted)..];
+    let mut groups = rest.chunks(if policy.group { rest.len().max(1) } else { 1 });
+    // The metadata goes first, because it holds the keys of the encrypted volumes.
+    let metadata = Work::Metadata { repository: policy.repository.clone(), only_new_keys: true };
+    let works = [metadata].into_iter().chain(groups.by_ref().take(TASKS_MAX).map(backup));
+    let mut plan =
+        Plan::new(cx).depend_on(Policy::key(name)).start(works.filter(|work| !queued.contains(&work)));
+    let unsubmitted = groups.len();
+    if unsubmitted > 0 {
+        plan = plan.respond(format!(
+            "The backups of {unsubmitted} more volumes follow; blockctl job list shows them"
+        ));
+    }
+    plan.put(name, &PolicyStatus { unsubmitted, ..run })
+}
+
+/// Starts the policy's backups or drills if they are due. A run that was missed is made up for once.
+pub fn due<'a>(cx: &'a Context, name: &str, policy: &Policy) -> Option<Plan<'a>> {
+    let never = PolicyStatus::default();
+    let run = cx.records.find(name).unwrap_or(&never);
+    let is_due = |time: Option<u64>| time.is_some_and(|time| time <= cx.now_ms);
+    if run.unsubmitted > 0 || is_due(policy.next_run_ms(run)) {
+        // Runs must not pile up behind a slow backup.
+        let queued =
+            cx.records.pending_tasks().filter(|task| task.claims == 0 && !task.cancel).map(|task| &task.work);
+        let run = if run.unsubmitted > 0 { run.clone() } else { new_run(cx, name, policy) };
+        Some(backups(cx, name, policy, run, &Vec::from_iter(queued)))
+    } else if is_due(policy.next_drill_ms(run)) {
+        drills(cx, name, policy, run)
+    } else {
+        None
+    }
+}
+
+fn drills<'a>(cx: &'a Context, name: &str, policy: &Policy, run: &PolicyStatus) -> Option<Plan<'a>> {
+    let (drills, repository) = (policy.drills.as_ref()?, &policy.repository);
+    let mut tested = Vec::from_iter(run.volumes.iter().map(|volume| results(cx, repository, volume.clone())));
+    tested.retain(|volume| volume.backup.is_some());
+    // Drills wait for the backups that started at the same time, which may be a volume's first.
+    let is_own =
+        |task: &Task| matches!(&task.work, Work::Backup(work) if work.policy.as_deref() == Some(name));
+    if tested.len() < run.volumes.len() && cx.records.pending_tasks().any(is_own) {
+        return None;
+    }
+    let due_ms = policy.next_drill_ms(run)?;
+    let drill = |volume: v1::SelectedVolume| {
+        Work::Drill(DrillWork {
+            repository: repository.clone(),
+            backup: volume.volume,
+            command: drills.command.clone(),
+            timeout_ms: drills.timeout_ms,
+            bwlimit: policy.bwlimit,
+        })
+    };
+    let started = Vec::from_iter(
+        cx.records
+            .values::<Task>()
+            .filter(|task| !task.state.has_ended() || task.created_ms >= due_ms)
+            .map(|task| &task.work),
+    );
+    let mut works = tested.into_iter().map(drill).filter(|work| !started.contains(&work));
+    let plan = Plan::new(cx).depend_on(Policy::key(name)).start(works.by_ref().take(TASKS_MAX));
+    // The drills stay due until all have been started.
+    let drill_ms = if works.next().is_none() { cx.now_ms } else { run.drill_ms };
+    Some(plan.put(name, &PolicyStatus { drill_ms, ..run.clone() }))
+}
