@@ -129,15 +129,15 @@ fn check_http(cluster: &Cluster) -> Result<()> {
     let ci = Https::new(cluster)?.with_token(Some(token.string("token")?));
     let create =
         |name| ci.send("POST", "/api/v1/volumes", &[], Some(&json!({"name": name, "size_bytes": 4 << 20})));
-    eventually(60, || create("lab/web")?.expect(201))?;
+    eventually(60, || create("lab/web")?.expect(200))?;
     create("secret/web")?.expect(403)?;
     for path in
-        ["volumes", "trash", "volumes/lab%2Fdb", "volumes/lab%2Fdb/snapshots", "volumes/lab%2Fdb/tree"]
+        ["volumes", "trash", "volumes/lab%2Fdb", "volumes/lab%2Fdb/snapshots", "volumes/lab%2Fdb/properties"]
     {
         let body = ci.get(&format!("/api/v1/{path}"))?.expect(200)?.body;
         ensure!(!body.contains(SECRET), "{path} reveals another project: {body}");
     }
-    for path in ["", "/snapshots", "/tree"] {
+    for path in ["", "/snapshots", "/properties"] {
         ci.get(&format!("/api/v1/volumes/secret%2Fbase{path}"))?.expect(403)?;
     }
     for (method, path, body) in [
@@ -146,7 +146,7 @@ fn check_http(cluster: &Cluster) -> Result<()> {
         ("POST", "volumes/secret%2Fbase/grow", Some(json!({"size_bytes": 8 << 20}))),
         ("POST", "volumes/secret%2Fbase/clone", Some(json!({"name": "lab/stolen"}))),
         ("POST", "volumes/secret%2Fbase/rollback", Some(json!({"snapshot": "s"}))),
-        ("POST", "volumes/secret%2Fbase/snapshots", Some(json!({"name": "t"}))),
+        ("POST", "snapshots", Some(json!({"names": [{"volume": "secret/base", "snapshot": "t"}]}))),
         ("POST", "trash/v2/restore", Some(json!({"name": "lab/stolen"}))),
         ("POST", "jobs/j1/cancel", None),
     ] {

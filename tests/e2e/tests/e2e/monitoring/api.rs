@@ -3,7 +3,7 @@
 use super::http::{Https, Reply};
 use crate::MIB;
 use anyhow::{Context, Result, bail, ensure};
-use e2e::{Cluster, Host, Json, eventually};
+use e2e::{Cluster, Host, Json, Run, eventually};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
 
@@ -359,7 +359,7 @@ fn check_same_json(cluster: &Cluster, api: &Https) -> Result<()> {
     ] {
         // The state may change between the two requests.
         eventually(60, || {
-            let mut printed = cluster.json(command)?;
+            let mut printed = cluster.command(&format!("--format json {command}")).outcome()?.json()?;
             printed.as_object_mut().context("the output is not an object")?.remove("schema");
             let served = read(api, path)?;
             ensure!(printed == served, "{command} prints {printed}, but {path} returns {served}");
