@@ -94,11 +94,22 @@ fn assemble(
             )));
         }
     }
-    let has_id = object.get(REQUEST_ID).is_some_and(|id| !id.is_null() && id != "");
-    if !has_id && find(REQUEST_ID).is_some_and(|field| !field.json.required) {
-        object.insert(REQUEST_ID.into(), hex::encode(request_id()).into());
+    let read = |object: &Object| {
+        json::read(&call.method.input(), object).map_err(|error| Error::malformed(error.to_string()))
+    };
+    let request = read(&object)?;
+    if find(REQUEST_ID).is_none() {
+        return Ok(request);
     }
-    json::read(&call.method.input(), &object).map_err(|error| Error::malformed(error.to_string()))
+    // A script may use one id for different requests. Each must then be executed, instead of getting the first one's response.
+    let id = match request.has_field_by_name(REQUEST_ID) {
+        true => hex::encode(
+            &tenancy::audit::hash(&[call.method.name(), &serde_json::json!(object).to_string()])[..16],
+        ),
+        false => hex::encode(request_id()),
+    };
+    object.insert(REQUEST_ID.into(), id.into());
+    read(&object)
 }
 
 async fn respond(

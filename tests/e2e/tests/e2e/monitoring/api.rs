@@ -30,6 +30,7 @@ fn the_http_api_authenticates_acts_streams_and_outlasts_the_quorum() -> Result<(
     check_projects_and_pools(&cluster, &ann)?;
     check_encryption(&cluster, &ann, &reader)?;
     check_same_json(&cluster, &ann)?;
+    check_request_ids(&ann)?;
 
     let first = stream.next("event")?;
     ensure!(first.uint("number")? == start + 1, "{first}");
@@ -366,5 +367,17 @@ fn check_same_json(cluster: &Cluster, api: &Https) -> Result<()> {
             Ok(())
         })?;
     }
+    Ok(())
+}
+
+/// Only an equal request counts as a retry, even if a script uses one id for everything.
+fn check_request_ids(api: &Https) -> Result<()> {
+    for name in ["retried-a", "retried-a", "retried-b"] {
+        let body =
+            json!({"name": name, "schedules": ["daily"], "keep": {"last": 1}, "request_id": "ab".repeat(16)});
+        api.send("POST", "/api/v1/policies", &[], Some(&body))?.expect(204)?;
+    }
+    let names = read(api, "/policies")?.strings("policies", "name")?;
+    ensure!(names.iter().filter(|name| name.starts_with("retried-")).count() == 2, "{names:?}");
     Ok(())
 }

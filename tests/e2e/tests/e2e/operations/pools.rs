@@ -49,7 +49,7 @@ fn volume_moves_between_pools_under_writes_while_a_node_is_killed() -> Result<()
     let node = cluster.remote_replica("v")?;
     let job = cluster.json("volume move v --pool fast")?;
     cluster.kill(&node)?;
-    cluster.ctl(&format!("job wait {} --timeout 180", job.string("job")?))?;
+    cluster.ctl(&format!("job wait {} --timeout 180", job.string("job/job")?))?;
     guest.wait_for_writes(200)?;
     guest.stop()?;
     assert_eq!(replicas_in(&cluster, "default")?, 0);

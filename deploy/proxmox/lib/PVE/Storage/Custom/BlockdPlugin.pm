@@ -234,7 +234,7 @@ my sub check_definitions($storeid, $scfg) {
         blockctl("use $kind $name for storage '$storeid'", [$kind, 'show', $name]);
     }
     if (defined($scfg->{'blockd-properties'})) {
-        my @create = (qw(volume create --dry-run --size=1MiB), volume_name($scfg, "check-$$"));
+        my @create = (qw(volume create --dry-run --size=1MiB), volume_name($scfg, "vm-100-check-$$"));
         blockctl("use the properties of storage '$storeid'", [@create, volume_options($scfg)]);
     }
     return;
