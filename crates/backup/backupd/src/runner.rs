@@ -83,6 +83,7 @@ fn unblocked(tasks: Vec<Stored<Task>>) -> Vec<Stored<Task>> {
 struct Running {
     thread: JoinHandle<()>,
     is_short: bool,
+    is_background: bool,
 }
 
 pub(crate) struct Runner {
@@ -154,7 +155,13 @@ impl Runner {
             if !is_short(&task.value) && UnixStream::connect(&self.daemon.nbd_socket).is_err() {
                 continue;
             }
-            self.claim(task).await?;
+            match self.claim(task).await {
+                // One task that metad refuses must not keep the others from running.
+                Err(error) if !error.is_temporary() => {
+                    tracing::warn!(task = %records.job_id(id), %error, "cannot claim a task")
+                }
+                result => result?,
+            }
         }
         Ok(())
     }
@@ -162,7 +169,10 @@ impl Runner {
     fn has_slot_for(&self, task: &Task) -> bool {
         let limit =
             usize::from(self.daemon.options.max_tasks) * if is_background(&task.work) { 1 } else { 2 };
-        let used = self.running.values().filter(|running| !running.is_short).count();
+        // Commands cannot take the slots of scheduled work.
+        let competes =
+            |running: &&Running| !running.is_short && (running.is_background || !is_background(&task.work));
+        let used = self.running.values().filter(competes).count();
         !self.running.contains_key(&task.id) && (is_short(task) || used < limit)
     }
 
@@ -186,7 +196,7 @@ impl Runner {
         }
         let commit = Commit::new().expect::<Task>(&name, version).put(&name, &task);
         let Some(version) = commit.try_send(&self.daemon.control).await? else { return Ok(()) };
-        let (id, is_short) = (task.id, is_short(&task));
+        let (id, is_short, is_background) = (task.id, is_short(&task), is_background(&task.work));
         tracing::info!(task = %self.daemon.records().job_id(id), kind = %task.work.kind(), target = task.work.target(), attempt = task.claims, "task started");
         let (job, runtime) =
             (Job::new(self.daemon.clone(), task, version), tokio::runtime::Handle::current());
@@ -196,7 +206,7 @@ impl Runner {
             }
         });
         let thread = thread.map_err(|error| Error::io("a thread for the task", &error).temporary())?;
-        self.running.insert(id, Running { thread, is_short });
+        self.running.insert(id, Running { thread, is_short, is_background });
         Ok(())
     }
 }

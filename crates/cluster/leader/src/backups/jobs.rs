@@ -2,18 +2,44 @@
 
 use super::context::{Context, Result, check_name, invalid};
 use super::plan::Plan;
-use crate::requests::find_volume;
-use backup::{BackupWork, DrillWork, PruneWork, RestoreWork, Retention, VerifyWork, Work};
+use crate::admin::SnapshotName;
+use crate::requests::{find_snapshot, find_volume};
+use backup::{BackupWork, CatalogEntry, DrillWork, PruneWork, RestoreWork, Retention, VerifyWork, Work};
 use meta::records::RecordRefusal;
 use meta::refusal::{AdminRefusal, ObjectKind};
-use proto::JobId;
 use proto::error::{ErrorCode, Failure};
 use proto::exit;
 use proto::names::project_of;
+use proto::{JobId, VolumeId};
 use schedule::calendar::HOUR;
 use schema::v1;
 use std::collections::BTreeSet;
+use tenancy::properties::{Owner, Property};
 use tenancy::roles::privileges::{CANCEL_CLUSTER_JOB, COPY_OUT, DIRECT_BACKUPS};
+
+/// The most backups and restores that the operators of one project can have queued or running.
+const PENDING_MAX: usize = 256;
+
+/// Starts the backups or the restore of a caller, unless an operator would fill the queue with them.
+fn start<'a>(cx: &'a Context, works: Vec<Work>) -> Result<Plan<'a>> {
+    fn project(work: &Work) -> Option<&str> {
+        let volume = match work {
+            Work::Backup(BackupWork { volumes, policy: None, .. }) => volumes.first()?,
+            Work::Restore(work) => &work.volume,
+            _ => return None,
+        };
+        Some(project_of(volume).unwrap_or_default())
+    }
+    let projects = BTreeSet::from_iter(works.iter().map(project));
+    let pending = cx.records.pending_tasks().filter(|task| projects.contains(&project(&task.work))).count();
+    if pending + works.len() > PENDING_MAX && cx.require(DIRECT_BACKUPS).is_err() {
+        return Err(invalid(
+            format!("a project can have at most {PENDING_MAX} unfinished backups and restores"),
+            "wait for some, or cancel them with blockctl job cancel",
+        ));
+    }
+    Ok(Plan::new(cx).start(works))
+}
 
 pub fn start_backup<'a>(cx: &'a Context, request: v1::StartBackupRequest) -> Result<Plan<'a>> {
     let v1::StartBackupRequest { full, metadata, take_over, bwlimit, .. } = request;
@@ -37,8 +63,11 @@ pub fn start_backup<'a>(cx: &'a Context, request: v1::StartBackupRequest) -> Res
     for name in &names {
         let (volume, snapshot) = name
             .split_once('@')
-            .map_or((&**name, None), |(volume, snapshot)| (volume, Some(snapshot.into())));
+            .map_or((&**name, None), |(volume, snapshot)| (volume, Some(snapshot.to_owned())));
         find_volume(cx.state, volume)?;
+        if let Some(snapshot) = snapshot.clone() {
+            find_snapshot(cx.state, &SnapshotName { volume: volume.into(), snapshot })?;
+        }
         works.push(backup(vec![volume.into()], snapshot));
     }
     if request.group && names.len() > 1 {
@@ -54,28 +83,42 @@ pub fn start_backup<'a>(cx: &'a Context, request: v1::StartBackupRequest) -> Res
     if works.is_empty() {
         return Err(invalid("there is nothing to back up", "name at least one volume"));
     }
-    Ok(Plan::new(cx).start(works))
+    start(cx, works)
+}
+
+/// Returns the newest backup with this name among those that the caller sees.
+fn find_backup<'a>(cx: &'a Context, repository: &str, name: &str) -> Result<&'a CatalogEntry> {
+    let all = || cx.catalogs(repository).flat_map(|catalog| &catalog.backups);
+    let missing =
+        Failure::new(ErrorCode::BACKUP_NOT_FOUND, format!("repository {repository} lists no backup {name}"));
+    let fix = "see blockctl backup list; an administrator can also restore backups that it does not show";
+    let found =
+        all().filter(|entry| entry.is_named(name) && cx.sees(entry)).last().ok_or(missing.fix(fix))?;
+    // The first part of an ID is a hash of the volume's name. The catalog lacks the backups that cannot be read.
+    let may_be_newer = |id: &&String| {
+        id.split('-').next() == found.id.split('-').next() && all().all(|entry| entry.id != **id)
+    };
+    if let Some(id) = cx.damaged(repository).iter().find(may_be_newer).filter(|_| found.id != name) {
+        let failure = Failure::new(
+            ErrorCode::BACKUP_DAMAGED,
+            format!("backup {id} is damaged, and may be the newest of {name}"),
+        );
+        return Err(failure.fix("restore another backup by its ID").into());
+    }
+    Ok(found)
 }
 
 pub fn start_restore<'a>(cx: &'a Context, request: v1::StartRestoreRequest) -> Result<Plan<'a>> {
-    let v1::StartRestoreRequest { repository, mut backup, name: volume, size, properties, bwlimit, .. } =
-        request;
+    let v1::StartRestoreRequest {
+        repository, mut backup, name: volume, size, mut properties, bwlimit, ..
+    } = request;
     if !properties.is_empty() || bwlimit.is_some() {
         cx.require(DIRECT_BACKUPS)?;
     }
     let repository = cx.repository(repository.as_deref())?;
     // The daemon would resolve a name later and with the rights of root, so other callers get a backup by its ID.
     if let Err(denial) = cx.require(COPY_OUT) {
-        let backups = cx.catalogs(&repository).flat_map(|catalog| &catalog.backups);
-        let missing = || {
-            Failure::new(
-                ErrorCode::BACKUP_NOT_FOUND,
-                format!("repository {repository} has no backup {backup}"),
-            )
-            .fix("blockctl backup list")
-        };
-        let found =
-            backups.filter(|entry| entry.is_named(&backup) && cx.sees(entry)).last().ok_or_else(missing)?;
+        let found = find_backup(cx, &repository, &backup)?;
         if cx
             .origin(found)
             .into_iter()
@@ -85,6 +128,13 @@ pub fn start_restore<'a>(cx: &'a Context, request: v1::StartRestoreRequest) -> R
             return Err(denial);
         }
         backup = found.id.clone();
+        // The backup may be from before an administrator lowered the volume's limits or changed its class.
+        if project_of(&volume).is_some() {
+            let class = cx.origin(found).and_then(|_| cx.state.class_of(VolumeId(found.volume_id)));
+            properties.insert(Property::Class.key().into(), class.unwrap_or("inherit").into());
+            let limits = Property::of(Owner::Volume).filter(|property| property.is_limit());
+            properties.extend(limits.map(|limit| (limit.key().into(), "inherit".into())));
+        }
     }
     if cx.state.volume_named(&volume).is_some() {
         let failure =
@@ -96,14 +146,7 @@ pub fn start_restore<'a>(cx: &'a Context, request: v1::StartRestoreRequest) -> R
             .into());
     }
     cx.state.check_new_name(&volume)?;
-    Ok(Plan::new(cx).start([Work::Restore(RestoreWork {
-        repository,
-        backup,
-        volume,
-        size,
-        properties,
-        bwlimit,
-    })]))
+    start(cx, vec![Work::Restore(RestoreWork { repository, backup, volume, size, properties, bwlimit })])
 }
 
 pub fn start_drill<'a>(cx: &'a Context, request: v1::StartDrillRequest) -> Result<Plan<'a>> {

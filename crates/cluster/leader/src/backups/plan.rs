@@ -1,6 +1,6 @@
 //! Collects the effects of a decision, and turns them into one commit.
 
-use super::context::{Context, Result};
+use super::context::{Context, Result, invalid};
 use backup::{DaemonStatus, Receipt, Record, RepositoryConfig, Task, TaskCounter, TaskId, TaskState, Work};
 use meta::records::{Commit, RecordEvent};
 use proto::compat::FeatureLevel;
@@ -8,6 +8,8 @@ use proto::error::{ErrorCode, Failure};
 
 /// The longest text of an event, in bytes.
 const EVENT_MAX: usize = 1000;
+/// The largest new task, in bytes. The other half of a record's limit is for what a daemon or a cancellation adds.
+const TASK_MAX: usize = 128 << 10;
 
 #[must_use]
 pub struct Plan<'a> {
@@ -97,7 +99,11 @@ impl<'a> Plan<'a> {
         let tasks = Vec::from_iter((last + 1..).map(TaskId).take(self.works.len()));
         for (id, work) in tasks.iter().zip(std::mem::take(&mut self.works)) {
             self = work.repository().map(RepositoryConfig::key).into_iter().fold(self, Plan::depend_on);
-            self = self.put(&id.record_name(), &Task::new(*id, work, now_ms));
+            let task = Task::new(*id, work, now_ms).encode();
+            if task.len() > TASK_MAX {
+                return Err(invalid("the request is too large for one job", "name fewer objects at once"));
+            }
+            self = self.write(Task::key(&id.record_name()), Some(task));
         }
         if let Some(last) = tasks.last().filter(|_| !has_one_counter) {
             self = self.put("", &TaskCounter(last.0));

@@ -68,12 +68,19 @@ fn an_operator_backs_up_and_restores_only_the_volumes_of_its_project() -> Result
             .outcome()
     };
     let json = |args: &str| run("bob", &format!("--yes --format json {args}"))?.success()?.json();
-    let guest = Guest::start(&cluster, "n1", "lab/db", 1, "")?;
+    let guest = Guest::start(&cluster, "n1", "lab/db", 1, "--set iops=54321")?;
     let own = json("backup create lab/db")?.strings("backups", "id")?;
     guest.client.disconnect();
     eventually(60, || json("volume delete lab/db"))?;
     assert_eq!(json("backup list")?.strings("backups", "id")?, own);
+    cluster.ctl("project set lab class=standard")?;
     json("backup restore lab/db --as lab/again")?;
+    let properties = cluster.ctl("volume get lab/again")?;
+    ensure!(
+        properties.contains("standard") && !properties.contains("54321"),
+        "the old limits are back: {properties}"
+    );
+    run("bob", "backup create lab/again@missing --no-wait")?.error_code("E1007")?;
     ensure!(read_uri(&cluster.uri("n1", "lab/again"))? == guest.image);
 
     for id in &foreign {
