@@ -320,6 +320,11 @@ proptest! {
     }
 }
 
+#[test]
+fn a_resync_does_not_hide_the_blocks_that_a_clone_inherits() {
+    walk(5_669_944_750_690_489_197, 2500, 41).unwrap();
+}
+
 #[expect(clippy::disallowed_methods, reason = "only manually run tests read the environment")]
 fn env_number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|s| s.parse().ok()).unwrap_or(default)

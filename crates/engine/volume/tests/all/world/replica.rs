@@ -561,7 +561,11 @@ impl Drive {
                     self.older.remove(&k);
                     self.current.insert((chunk, b), x);
                 }
-                self.put((chunk, b, g), block);
+                // As in the store, a block that the source lacks becomes zeroes only if the previous view has it.
+                // Otherwise it stays absent, so that a clone still reads it from its parent.
+                if block.present || self.visible(chunk, b, View::At(after)).is_some() {
+                    self.put((chunk, b, g), Block { present: true, ..block });
+                }
             }
             return None;
         }
@@ -569,7 +573,7 @@ impl Drive {
             Some(b) => {
                 let mut block = source.visible(chunk, b, view).cloned().unwrap_or_default();
                 block.zero |= block.payload.is_none();
-                block.present = true;
+                block.present = source.visible(chunk, b, view).is_some();
                 resync.fetched = Some((b, block));
             }
             None => {
