@@ -13,7 +13,6 @@ use api::v1;
 use crate::commands::tiers::lifecycle::{parse_age, parse_selector};
 use crate::commands::tiers::parse_price;
 use crate::values;
-use backup::Record;
 use backup::cache::Settings;
 use backup::tiers::{Action, Rule, Tier};
 use proto::text::format_duration;

@@ -1,7 +1,7 @@
 //! The repositories that a cluster uses, and what it knows about their contents.
 
+use crate::Incident;
 use crate::METADATA_PREFIX;
-use crate::{Incident, Record};
 use serde::{Deserialize, Serialize};
 
 /// The location of a repository. The record's name is the cluster's name for the repository.

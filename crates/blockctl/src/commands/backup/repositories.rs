@@ -6,7 +6,6 @@ use crate::context::Context;
 use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, ago, count, details, list, table, text_if};
 use api::v1;
-use backup::Record;
 use client::control::{Control, Rpc, request_id};
 use proto::text::format_size;
 use serde_json::json;
