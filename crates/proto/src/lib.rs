@@ -14,7 +14,7 @@
 //! - [`shard`] assigns branches to the threads of a node.
 //! - [`keys`] defines the keys of encrypted volumes.
 //! - [`compat`] lets the formats of both planes grow from release to release.
-//! - [`error`] and [`health_codes`] list the problems that users can be told about.
+//! - [`error`] and [`health_codes`] list the problems that are reported to users.
 //! - [`bugs`] declares the seeded bugs, with which the tests prove that they detect a broken rule.
 //! - [`payload`], [`time`], [`collections`], [`text`] and [`exit`] are utilities.
 //!

@@ -42,7 +42,7 @@ impl ::prost::Name for JsonOptions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Callers {
-    /// Nobody.
+    /// No caller.
     Unspecified = 0,
     /// Every client, even without a certificate or a token.
     Anyone = 1,
@@ -3309,7 +3309,7 @@ pub struct LifecycleRule {
     /// Its name.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// What it does. If several rules select an object, the one that goes furthest wins.
+    /// Its action. If several rules select an object, the one that goes furthest wins.
     #[prost(enumeration = "LifecycleAction", tag = "2")]
     pub action: i32,
     /// Whether it is applied.
@@ -3410,7 +3410,7 @@ impl ::prost::Name for PlanLifecycleRequest {
         "/blockd.v1.PlanLifecycleRequest".into()
     }
 }
-/// What the lifecycle rules ask for.
+/// The steps that the lifecycle rules require.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LifecyclePlan {
     /// The steps.
@@ -3427,7 +3427,7 @@ impl ::prost::Name for LifecyclePlan {
         "/blockd.v1.LifecyclePlan".into()
     }
 }
-/// What a rule asks for one object.
+/// The action that a rule requires for one object.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LifecycleStep {
     /// `VOLUME` or `VOLUME@SNAPSHOT`.
@@ -3617,7 +3617,7 @@ impl ColdState {
         }
     }
 }
-/// What a lifecycle rule does.
+/// The action of a lifecycle rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum LifecycleAction {

@@ -1,4 +1,4 @@
-//! What the programs need from the host that they run on. The crate knows nothing about volumes or clusters.
+//! The services of the host that all programs use. The crate knows nothing about volumes or clusters.
 //!
 //! - [`Address`] is a configured IP address or host name with a port, and [`Resolver`] resolves those of peers.
 //! - [`config`] loads a TOML file and reports errors with the offending key.
