@@ -693,6 +693,75 @@ pub mod cluster_service_client {
                 .insert(GrpcMethod::new("blockd.v1.ClusterService", "Examine"));
             self.inner.unary(req, path, codec).await
         }
+        /// Checks the cluster or one volume, and names the cause of any problem. It changes nothing, and takes up to half a
+        /// minute. The checks that the caller's role does not allow are listed as not checked.
+        pub async fn diagnose(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DiagnoseRequest>,
+        ) -> std::result::Result<tonic::Response<super::Diagnosis>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blockd.v1.ClusterService/Diagnose",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blockd.v1.ClusterService", "Diagnose"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Creates and changes objects as a configuration file describes them. Each change is a call of its own, which is
+        /// authorized and audited for the caller. The leader applies one file at a time, and finishes it even if the client
+        /// disconnects. It is safe to repeat the request.
+        pub async fn apply_config(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ApplyConfigRequest>,
+        ) -> std::result::Result<tonic::Response<super::ConfigChanges>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blockd.v1.ClusterService/ApplyConfig",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ApplyConfig"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Describes the objects that the caller may see as a configuration file.
+        pub async fn export_config(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExportConfigRequest>,
+        ) -> std::result::Result<tonic::Response<super::ExportedConfig>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blockd.v1.ClusterService/ExportConfig",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ExportConfig"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Creates a token for the dashboard, the HTTP API and the metrics pages.
         pub async fn create_api_token(
             &mut self,
@@ -3789,6 +3858,24 @@ pub mod cluster_service_server {
             &self,
             request: tonic::Request<super::ExamineRequest>,
         ) -> std::result::Result<tonic::Response<super::Examination>, tonic::Status>;
+        /// Checks the cluster or one volume, and names the cause of any problem. It changes nothing, and takes up to half a
+        /// minute. The checks that the caller's role does not allow are listed as not checked.
+        async fn diagnose(
+            &self,
+            request: tonic::Request<super::DiagnoseRequest>,
+        ) -> std::result::Result<tonic::Response<super::Diagnosis>, tonic::Status>;
+        /// Creates and changes objects as a configuration file describes them. Each change is a call of its own, which is
+        /// authorized and audited for the caller. The leader applies one file at a time, and finishes it even if the client
+        /// disconnects. It is safe to repeat the request.
+        async fn apply_config(
+            &self,
+            request: tonic::Request<super::ApplyConfigRequest>,
+        ) -> std::result::Result<tonic::Response<super::ConfigChanges>, tonic::Status>;
+        /// Describes the objects that the caller may see as a configuration file.
+        async fn export_config(
+            &self,
+            request: tonic::Request<super::ExportConfigRequest>,
+        ) -> std::result::Result<tonic::Response<super::ExportedConfig>, tonic::Status>;
         /// Creates a token for the dashboard, the HTTP API and the metrics pages.
         async fn create_api_token(
             &self,
@@ -5730,6 +5817,141 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ExamineSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blockd.v1.ClusterService/Diagnose" => {
+                    #[allow(non_camel_case_types)]
+                    struct DiagnoseSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::DiagnoseRequest>
+                    for DiagnoseSvc<T> {
+                        type Response = super::Diagnosis;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DiagnoseRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::diagnose(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DiagnoseSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blockd.v1.ClusterService/ApplyConfig" => {
+                    #[allow(non_camel_case_types)]
+                    struct ApplyConfigSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::ApplyConfigRequest>
+                    for ApplyConfigSvc<T> {
+                        type Response = super::ConfigChanges;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ApplyConfigRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::apply_config(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ApplyConfigSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blockd.v1.ClusterService/ExportConfig" => {
+                    #[allow(non_camel_case_types)]
+                    struct ExportConfigSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::ExportConfigRequest>
+                    for ExportConfigSvc<T> {
+                        type Response = super::ExportedConfig;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ExportConfigRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::export_config(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ExportConfigSvc(inner);
                         let codec = crate::codec::Codec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

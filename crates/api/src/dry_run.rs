@@ -14,16 +14,21 @@ use tonic::{Code, Request, Response, Status};
 pub const HEADER: &str = "blockd-dry-run";
 
 /// Builds a request, and marks it as part of the dry run `run` if that is given.
+pub fn request<R>(message: R, run: Option<u128>) -> Request<R> {
+    let mut request = Request::new(message);
+    mark(&mut request, run);
+    request
+}
+
+/// Marks a request as part of the dry run `run` if that is given.
 ///
 /// # Panics
 ///
 /// Never, because hexadecimal digits are a valid header value.
-pub fn request<R>(message: R, run: Option<u128>) -> Request<R> {
-    let mut request = Request::new(message);
+pub fn mark<R>(request: &mut Request<R>, run: Option<u128>) {
     if let Some(run) = run {
         request.metadata_mut().insert(HEADER, format!("{run:032x}").parse().expect("the value is ASCII"));
     }
-    request
 }
 
 /// Returns the dry run that a header value identifies. A malformed value still marks a dry run.

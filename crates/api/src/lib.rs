@@ -11,6 +11,7 @@ pub mod enroll;
 pub mod error;
 pub mod https;
 pub mod listener;
+pub mod loopback;
 pub mod tls;
 pub mod tokens;
 

@@ -7,8 +7,6 @@ use crate::error::{Failure, Result};
 use crate::output::{Output, list, text_if};
 use api::dry_run;
 use client::control::{Control, LocalRpc, Rpc, RpcResult, call_local};
-use std::io;
-use std::path::Path;
 use std::time::Duration;
 use tonic::Request;
 
@@ -23,9 +21,7 @@ pub struct Change {
 
 impl Change {
     pub fn new(control: Control, action: &str, is_dry_run: bool) -> Change {
-        let random =
-            || client::control::request_id().into_iter().fold(0, |id, byte| id << 8 | u128::from(byte));
-        Change { control, action: action.into(), dry_run: is_dry_run.then(random) }
+        Change { control, action: action.into(), dry_run: is_dry_run.then(client::control::dry_run_id) }
     }
 
     /// Sets the timeout of each request.
@@ -44,10 +40,7 @@ impl Change {
         request: R,
         method: impl AsyncFn(&mut Rpc, Request<R>) -> RpcResult<T>,
     ) -> Result<Option<T>> {
-        let marked = async |rpc: &mut Rpc, request: R| {
-            dry_run::outcome(method(rpc, dry_run::request(request, self.dry_run)).await)
-        };
-        Ok(self.control.call(request, marked).await?)
+        Ok(self.control.send(self.dry_run, request, method).await?)
     }
 
     /// Like [`Change::send`], but makes a single attempt at the metad whose local socket is `socket`.
@@ -79,13 +72,4 @@ impl Change {
     pub fn report(&self, output: Output) -> Output {
         if self.dry_run.is_some() { self.preview() } else { output }
     }
-}
-
-/// Checks, for a dry run, that a new file can be created at `path`.
-pub fn check_creatable(path: &Path) -> io::Result<()> {
-    if path.symlink_metadata().is_ok() {
-        return Err(rustix::io::Errno::EXIST.into());
-    }
-    let directory = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    Ok(rustix::fs::access(directory, rustix::fs::Access::WRITE_OK)?)
 }

@@ -7,7 +7,7 @@ pub use proto::error::{ErrorCode, Failure};
 pub use proto::exit;
 
 /// The result of a command.
-pub type Result<T> = std::result::Result<T, Failure>;
+pub type Result<T, E = Failure> = std::result::Result<T, E>;
 
 /// Returns the error as it is written to stderr, without a final newline. JSON takes one line, so that a
 /// script can tell it from progress reports before it.

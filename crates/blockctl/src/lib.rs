@@ -14,11 +14,12 @@
 //! | `output`, `progress`, `error` | formatting of results, progress and errors |
 //! | `watch` | `--watch`, which repeats a request and shows its results |
 //! | `values` | parsers for argument values |
-//! | `admin` | connections to a node's admin socket |
+//! | `runtime` | the async runtime, and signals |
+//! | `local` | connections to a node's admin socket |
 //! | `host` | the commands that set up, check and reset the host that they run on |
-//! | `transfer` | `snapshot diff` and the `export` and `import` commands, which move data over NBD |
-//! | `apply` | `apply` and `config export`: the configuration file and its difference from the cluster |
-//! | `doctor` | the examination of the cluster, its rules and the support bundle |
+//! | `transfer` | `snapshot diff` and the `export` and `import` commands, on top of the crate `transfer` |
+//! | `apply` | `apply` and `config export`, on top of the crate `admin` |
+//! | `doctor` | the text of the report from the crate `admin`, and the support bundle |
 //! | `bench` | the benchmark of a scratch volume, and the promises that it checks |
 //!
 //! `docs/reference/cli.md` and `docs/reference/errors.md` are generated from this crate. After changing help
@@ -31,7 +32,6 @@ macro_rules! examples {
     ($($line:literal),+ $(,)?) => { concat!("Examples:", $("\n  blockctl ", $line),+) };
 }
 
-mod admin;
 mod apply;
 mod bench;
 mod change;
@@ -40,10 +40,12 @@ mod context;
 mod doctor;
 mod error;
 mod host;
+mod local;
 mod output;
 mod progress;
 #[cfg(test)]
 mod reference;
+mod runtime;
 mod transfer;
 mod values;
 mod watch;

@@ -5,11 +5,10 @@
 
 use crate::error::exit;
 use comfy_table::{Table, presets};
-use proto::text::{format_duration, format_size};
 use serde_json::{Map, Value, json};
-use std::time::{Duration, SystemTime};
 
-pub use proto::text::{count, list};
+pub use platform::wall_ms as now_ms;
+pub use proto::text::{approximate_duration, count, drive_id, exact_size, list, text_if};
 
 /// The values of `--format`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
@@ -103,38 +102,6 @@ fn align(mut table: Table) -> String {
         column.set_padding((0, 2));
     }
     table.trim_fmt()
-}
-
-/// Formats the size of a volume without rounding: `528 KiB`, `1.5 GiB` or `1000000512 bytes`.
-pub fn exact_size(bytes: u64) -> String {
-    // `format_size` prints one decimal place, which is exact for half units.
-    let unit = 1_u64 << (bytes.max(1).ilog2() / 10 * 10);
-    if bytes.is_multiple_of(unit.div_ceil(2)) { format_size(bytes) } else { format!("{bytes} bytes") }
-}
-
-/// Returns `text` if `condition` holds, and an empty string otherwise.
-pub fn text_if(condition: bool, text: impl Into<String>) -> String {
-    if condition { text.into() } else { String::new() }
-}
-
-/// Formats a drive ID. The IDs are random 64-bit numbers, so they are shown in hexadecimal.
-pub fn drive_id(id: u64) -> String {
-    format!("{id:016x}")
-}
-
-/// Formats a number of seconds with at most two units, such as `3m 20s` or `2d 5h`.
-pub fn approximate_duration(seconds: u64) -> String {
-    let step = match seconds {
-        0..3600 => 1,
-        3600..86_400 => 60,
-        _ => 3600,
-    };
-    format_duration(Duration::from_secs(seconds - seconds % step))
-}
-
-/// Returns the current time in milliseconds since the Unix epoch.
-pub fn now_ms() -> u64 {
-    u64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Formats the time of day as `14:05:09 UTC`.

@@ -7,7 +7,7 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use proto::text::format_size;
 use std::time::{Duration, Instant};
 
-const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
+pub const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The progress report of one operation. Dropping it clears the bar.

@@ -4,27 +4,11 @@
 //! the argument and the rejected value.
 
 use crate::error::{ErrorCode, Failure};
-use api::v1;
 use proto::text::{parse_date, parse_duration};
 use std::collections::BTreeMap;
-use std::fmt;
-use std::str::FromStr;
-use std::time::Duration;
 
-/// The longest accepted duration, about 1,000 years. The limit keeps time arithmetic from overflowing.
-const DURATION_MAX: Duration = Duration::from_secs(1000 * 366 * 86_400);
-
-/// Parses a duration such as `10m`. A number without a unit means seconds.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    let duration = text.parse().map(Duration::from_secs).or_else(|_| parse_duration(text));
-    let duration = duration.map_err(|error| error.to_string())?;
-    if duration > DURATION_MAX { Err("the duration is too long".into()) } else { Ok(duration) }
-}
-
-/// Returns a duration that was accepted by [`duration`] in milliseconds.
-pub fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).expect("durations are limited to DURATION_MAX")
-}
+pub use admin::values::{DURATION_MAX, duration, millis};
+pub use api::v1::SnapshotName;
 
 /// Parses `KEY=VALUE`.
 pub fn key_value(text: &str) -> Result<(String, String), String> {
@@ -74,47 +58,4 @@ pub fn expiry(text: &str) -> Result<u64, String> {
         from_now.map(|duration| (crate::output::now_ms() + millis(duration)).next_multiple_of(1000));
     let expected = "expected a UTC date (2026-12-31 or 2026-12-31T18:00), a duration from now (30d), or none";
     parse_date(text).ok().or(from_now).ok_or_else(|| expected.into())
-}
-
-/// The full name of a snapshot, written as `VOLUME@SNAPSHOT`.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SnapshotName {
-    pub volume: String,
-    pub snapshot: String,
-}
-
-impl SnapshotName {
-    pub fn new(volume: &str, snapshot: &str) -> SnapshotName {
-        SnapshotName { volume: volume.into(), snapshot: snapshot.into() }
-    }
-
-    /// Returns the name of a snapshot that metad described.
-    pub fn of(snapshot: &v1::Snapshot) -> SnapshotName {
-        let name = snapshot.name.clone().unwrap_or_default();
-        SnapshotName { volume: name.volume, snapshot: name.snapshot }
-    }
-
-    /// Returns the name as a message of the control-plane API.
-    pub fn to_api(&self) -> v1::SnapshotName {
-        v1::SnapshotName { volume: self.volume.clone(), snapshot: self.snapshot.clone() }
-    }
-}
-
-impl FromStr for SnapshotName {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<SnapshotName, &'static str> {
-        match text.split_once('@') {
-            Some((volume, snapshot)) if !volume.is_empty() && !snapshot.is_empty() => {
-                Ok(SnapshotName::new(volume, snapshot))
-            }
-            _ => Err("expected VOLUME@SNAPSHOT"),
-        }
-    }
-}
-
-impl fmt::Display for SnapshotName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}", self.volume, self.snapshot)
-    }
 }

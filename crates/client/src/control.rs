@@ -12,6 +12,7 @@
 //! stops waiting if they cannot form a quorum.
 
 use crate::survey::Survey;
+use api::dry_run;
 use api::error::root_cause;
 use api::tls::Security;
 use api::v1::ErrorDetail;
@@ -169,6 +170,20 @@ impl Control {
         Control::build(endpoints, Some(tls), timeout)
     }
 
+    /// Creates a client that sends all requests through `channel`, such as one from [`api::loopback`].
+    #[must_use]
+    pub fn over(channel: Channel) -> Control {
+        let name = "this metad".to_owned();
+        let directory =
+            Directory { endpoints: vec![name.clone()], channels: [(name, channel)].into(), current: 0 };
+        Control {
+            directory: Mutex::new(directory),
+            tls: None,
+            timeout: DEFAULT_TIMEOUT,
+            attempt_timeout: ATTEMPT_TIMEOUT,
+        }
+    }
+
     fn build(endpoints: Vec<String>, tls: Option<Tls>, timeout: Duration) -> Result<Control, ControlError> {
         for endpoint in endpoints.iter().filter(|endpoint| !is_socket(endpoint)) {
             if !is_endpoint(endpoint) {
@@ -197,6 +212,12 @@ impl Control {
     #[must_use]
     pub fn with_attempt_timeout(self, timeout: Duration) -> Control {
         Control { attempt_timeout: timeout, ..self }
+    }
+
+    /// Returns a client that spends all of `timeout` on one attempt, so that a slow call is not repeated.
+    #[must_use]
+    pub fn patient(&self, timeout: Duration) -> Control {
+        self.with_timeout(timeout).with_attempt_timeout(timeout)
     }
 
     /// Returns the sockets or addresses of the metads that the client knows.
@@ -244,7 +265,25 @@ impl Control {
         }
     }
 
-    /// Like [`Control::call`], for a call that is chosen at run time. The stream of a unary call has one message.
+    /// Like [`Control::call`], but as a part of the [dry run](dry_run) `run` if that is given. Returns `None` if the
+    /// dry run has passed.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Control::call`].
+    pub async fn send<R: Clone, T>(
+        &self,
+        run: Option<u128>,
+        request: R,
+        method: impl AsyncFn(&mut Rpc, Request<R>) -> RpcResult<T>,
+    ) -> Result<Option<T>, ControlError> {
+        let marked = async |rpc: &mut Rpc, request: R| {
+            dry_run::outcome(method(rpc, dry_run::request(request, run)).await)
+        };
+        self.call(request, marked).await
+    }
+
+    /// Like [`Control::send`], for a call that is chosen at run time. The stream of a unary call has one message.
     ///
     /// # Errors
     ///
@@ -253,7 +292,7 @@ impl Control {
         &self,
         call: &'static Call,
         request: Request<DynamicMessage>,
-    ) -> Result<Streaming<DynamicMessage>, ControlError> {
+    ) -> Result<Option<Streaming<DynamicMessage>>, ControlError> {
         let mut attempts = Attempts::new();
         loop {
             let (address, channel, timeout) = self.prepare_attempt(&mut attempts).await?;
@@ -265,12 +304,8 @@ impl Control {
             let response = async {
                 let mut grpc = tonic::client::Grpc::new(channel).max_decoding_message_size(api::MESSAGE_MAX);
                 grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-                grpc.server_streaming(
-                    copy,
-                    PathAndQuery::from_static(&call.path),
-                    api::codec::Codec::of(call),
-                )
-                .await
+                let path = PathAndQuery::from_static(&call.path);
+                dry_run::outcome(grpc.server_streaming(copy, path, api::codec::Codec::of(call)).await)
             };
             match attempt(&address, timeout, response).await {
                 Ok(messages) => return Ok(messages),
@@ -428,6 +463,12 @@ pub fn request_id() -> Vec<u8> {
     let mut id = vec![0; 16];
     getrandom::fill(&mut id).expect("the operating system provides random bytes");
     id
+}
+
+/// Returns a random ID for a new dry run.
+#[must_use]
+pub fn dry_run_id() -> u128 {
+    request_id().into_iter().fold(0, |id, byte| id << 8 | u128::from(byte))
 }
 
 fn channel(endpoint: &str, tls: Option<&Tls>) -> Result<Channel, ControlError> {

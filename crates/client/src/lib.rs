@@ -32,6 +32,7 @@ pub mod memory_server;
 pub mod nbd_client;
 mod nbd_tls;
 pub mod records;
+mod requests;
 mod survey;
 pub mod uri;
 
@@ -40,6 +41,7 @@ pub use backup;
 pub use cluster::{
     Class, Cluster, Destination, Error, FailureDomain, JobId, Project, Result, Volume, VolumeMetrics, Watch,
 };
+pub use requests::READY_TIMEOUT;
 pub use schema::selector;
 
 /// The bytes in a megabyte, the usual unit of throughput.

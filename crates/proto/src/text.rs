@@ -157,6 +157,33 @@ pub fn count(number: impl ToString, noun: &str) -> String {
     format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
 }
 
+/// Formats the size of a volume without rounding: `528 KiB`, `1.5 GiB` or `1000000512 bytes`.
+pub fn exact_size(bytes: u64) -> String {
+    // `format_size` prints one decimal place, which is exact for half units.
+    let unit = 1_u64 << (bytes.max(1).ilog2() / 10 * 10);
+    if bytes.is_multiple_of(unit.div_ceil(2)) { format_size(bytes) } else { format!("{bytes} bytes") }
+}
+
+/// Returns `text` if `condition` holds, and an empty string otherwise.
+pub fn text_if(condition: bool, text: impl Into<String>) -> String {
+    if condition { text.into() } else { String::new() }
+}
+
+/// Formats a drive ID. The IDs are random 64-bit numbers, so they are shown in hexadecimal.
+pub fn drive_id(id: u64) -> String {
+    format!("{id:016x}")
+}
+
+/// Formats a number of seconds with at most two units, such as `3m 20s` or `2d 5h`.
+pub fn approximate_duration(seconds: u64) -> String {
+    let step = match seconds {
+        0..3600 => 1,
+        3600..86_400 => 60,
+        _ => 3600,
+    };
+    format_duration(Duration::from_secs(seconds - seconds % step))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

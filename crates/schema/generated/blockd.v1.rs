@@ -2150,6 +2150,563 @@ impl ::prost::Name for EraseKeyRequest {
         "/blockd.v1.EraseKeyRequest".into()
     }
 }
+/// Asks for the cause of the cluster's problems.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiagnoseRequest {
+    /// Judges only the path of this volume, and estimates its latency by stage.
+    #[prost(string, optional, tag = "1")]
+    pub volume: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for DiagnoseRequest {
+    const NAME: &'static str = "DiagnoseRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DiagnoseRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DiagnoseRequest".into()
+    }
+}
+/// The result for one area.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AreaCheck {
+    /// The area.
+    #[prost(enumeration = "Area", tag = "1")]
+    pub area: i32,
+    /// The worst result in the area.
+    #[prost(enumeration = "Grade", tag = "2")]
+    pub result: i32,
+    /// A summary of the measurements, if the area could be checked.
+    #[prost(string, optional, tag = "3")]
+    pub details: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for AreaCheck {
+    const NAME: &'static str = "AreaCheck";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AreaCheck".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AreaCheck".into()
+    }
+}
+/// One problem.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Finding {
+    /// A code that `blockctl explain` knows, such as `NODE_DOWN`.
+    #[prost(string, tag = "1")]
+    pub code: ::prost::alloc::string::String,
+    /// The area of the problem.
+    #[prost(enumeration = "Area", tag = "2")]
+    pub area: i32,
+    /// Either a warning or an error.
+    #[prost(enumeration = "Grade", tag = "3")]
+    pub severity: i32,
+    /// The problem and its object, in one sentence without a full stop.
+    #[prost(string, tag = "4")]
+    pub summary: ::prost::alloc::string::String,
+    /// The observations that lead to the summary. May be empty.
+    #[prost(string, tag = "5")]
+    pub cause: ::prost::alloc::string::String,
+    /// How to remove the problem.
+    #[prost(string, tag = "6")]
+    pub remedy: ::prost::alloc::string::String,
+    /// The next command to run.
+    #[prost(string, tag = "7")]
+    pub next_command: ::prost::alloc::string::String,
+    /// The host on which to run the command, if that matters.
+    #[prost(string, optional, tag = "8")]
+    pub next_host: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for Finding {
+    const NAME: &'static str = "Finding";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Finding".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Finding".into()
+    }
+}
+/// The replicas of a volume on one drive.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PathDrive {
+    /// Name of the drive's node.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// Id of the drive.
+    #[prost(uint64, tag = "2")]
+    pub drive: u64,
+    /// The reason why some of the replicas are not in sync. Unset if all are.
+    #[prost(string, optional, tag = "3")]
+    pub fault: ::core::option::Option<::prost::alloc::string::String>,
+    /// The round trip from the guest's node. Unset for that node itself.
+    #[prost(double, optional, tag = "4")]
+    pub round_trip_seconds: ::core::option::Option<f64>,
+    /// The latency of test reads from the drive.
+    #[prost(double, optional, tag = "5")]
+    pub test_read_seconds: ::core::option::Option<f64>,
+}
+impl ::prost::Name for PathDrive {
+    const NAME: &'static str = "PathDrive";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PathDrive".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PathDrive".into()
+    }
+}
+/// The mean latency of a volume's requests of one kind in the last minute, and an estimate of its parts.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PathLatency {
+    /// The kind of request on which the guest has spent the most time.
+    #[prost(enumeration = "Operation", tag = "1")]
+    pub operation: i32,
+    /// The number of these requests.
+    #[prost(uint64, tag = "2")]
+    pub requests: u64,
+    /// Their mean latency.
+    #[prost(double, tag = "3")]
+    pub total_seconds: f64,
+    /// The parts of that latency.
+    #[prost(message, repeated, tag = "4")]
+    pub stages: ::prost::alloc::vec::Vec<StageLatency>,
+    /// The largest part.
+    #[prost(enumeration = "Stage", tag = "5")]
+    pub dominant: i32,
+}
+impl ::prost::Name for PathLatency {
+    const NAME: &'static str = "PathLatency";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PathLatency".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PathLatency".into()
+    }
+}
+/// One part of a request's latency.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StageLatency {
+    /// The stage.
+    #[prost(enumeration = "Stage", tag = "1")]
+    pub stage: i32,
+    /// The estimated time in the stage.
+    #[prost(double, tag = "2")]
+    pub seconds: f64,
+    /// The node, link or drive that determines the time.
+    #[prost(string, tag = "3")]
+    pub place: ::prost::alloc::string::String,
+}
+impl ::prost::Name for StageLatency {
+    const NAME: &'static str = "StageLatency";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StageLatency".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StageLatency".into()
+    }
+}
+/// A configuration file to apply.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ApplyConfigRequest {
+    /// The text of the file, as YAML or JSON of at most 1 MiB. docs/guides/apply.md describes the format.
+    #[prost(string, tag = "1")]
+    pub file: ::prost::alloc::string::String,
+    /// Checks and lists the changes without making them.
+    #[prost(bool, tag = "2")]
+    pub dry_run: bool,
+    /// Allows changes that move replicas between drives, like `blockctl apply --move`.
+    #[prost(bool, tag = "3")]
+    pub allow_moves: bool,
+    /// Allows changes that reduce the protection of data, like `blockctl apply --yes`.
+    #[prost(bool, tag = "4")]
+    pub confirm: bool,
+}
+impl ::prost::Name for ApplyConfigRequest {
+    const NAME: &'static str = "ApplyConfigRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ApplyConfigRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ApplyConfigRequest".into()
+    }
+}
+/// The differences that were found between a configuration file and the cluster.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ConfigChanges {
+    /// Whether the changes were only checked.
+    #[prost(bool, tag = "1")]
+    pub dry_run: bool,
+    /// The changes, in the order in which they are made.
+    #[prost(message, repeated, tag = "2")]
+    pub changes: ::prost::alloc::vec::Vec<ConfigChange>,
+    /// One sentence for each setting of the file that has no effect.
+    #[prost(string, repeated, tag = "3")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ConfigChanges {
+    const NAME: &'static str = "ConfigChanges";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ConfigChanges".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ConfigChanges".into()
+    }
+}
+/// One change, which is one call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfigChange {
+    /// Whether the object is created or changed.
+    #[prost(enumeration = "ConfigAction", tag = "1")]
+    pub action: i32,
+    /// The kind of the object.
+    #[prost(enumeration = "ConfigKind", tag = "2")]
+    pub kind: i32,
+    /// Name of the object.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// The line of its entry in the file, from 1.
+    #[prost(uint64, tag = "4")]
+    pub line: u64,
+    /// The values that change, such as `size 1GiB -> 2GiB`.
+    #[prost(string, repeated, tag = "5")]
+    pub details: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the change reduces the protection of data.
+    #[prost(bool, tag = "6")]
+    pub needs_confirmation: bool,
+    /// False if a dry run cannot tell whether the change would succeed, because it depends on earlier changes.
+    #[prost(bool, tag = "7")]
+    pub checked: bool,
+    /// The job that the change has started.
+    #[prost(uint64, optional, tag = "8")]
+    pub job: ::core::option::Option<u64>,
+}
+impl ::prost::Name for ConfigChange {
+    const NAME: &'static str = "ConfigChange";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ConfigChange".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ConfigChange".into()
+    }
+}
+/// Asks for the cluster's objects as a configuration file.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExportConfigRequest {}
+impl ::prost::Name for ExportConfigRequest {
+    const NAME: &'static str = "ExportConfigRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ExportConfigRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ExportConfigRequest".into()
+    }
+}
+/// A configuration file that describes the cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExportedConfig {
+    /// The text of the file, as YAML.
+    #[prost(string, tag = "1")]
+    pub file: ::prost::alloc::string::String,
+    /// The same contents as a JSON object.
+    #[prost(string, tag = "2")]
+    pub config: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ExportedConfig {
+    const NAME: &'static str = "ExportedConfig";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ExportedConfig".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ExportedConfig".into()
+    }
+}
+/// A part of the cluster that a diagnosis covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Area {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The metads and their leader.
+    Quorum = 1,
+    /// The blockd daemons.
+    Nodes = 2,
+    /// The releases of the daemons.
+    Versions = 3,
+    /// The clocks of the hosts.
+    Clocks = 4,
+    /// The expiry of certificates and API tokens.
+    Certificates = 5,
+    /// The network between the nodes.
+    Links = 6,
+    /// The state and the latency of the drives.
+    Drives = 7,
+    /// The free space.
+    Capacity = 8,
+    /// The requests of guests.
+    Attachments = 9,
+    /// The redundancy of the volumes.
+    Volumes = 10,
+}
+impl Area {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "AREA_UNSPECIFIED",
+            Self::Quorum => "AREA_QUORUM",
+            Self::Nodes => "AREA_NODES",
+            Self::Versions => "AREA_VERSIONS",
+            Self::Clocks => "AREA_CLOCKS",
+            Self::Certificates => "AREA_CERTIFICATES",
+            Self::Links => "AREA_LINKS",
+            Self::Drives => "AREA_DRIVES",
+            Self::Capacity => "AREA_CAPACITY",
+            Self::Attachments => "AREA_ATTACHMENTS",
+            Self::Volumes => "AREA_VOLUMES",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "AREA_UNSPECIFIED" => Some(Self::Unspecified),
+            "AREA_QUORUM" => Some(Self::Quorum),
+            "AREA_NODES" => Some(Self::Nodes),
+            "AREA_VERSIONS" => Some(Self::Versions),
+            "AREA_CLOCKS" => Some(Self::Clocks),
+            "AREA_CERTIFICATES" => Some(Self::Certificates),
+            "AREA_LINKS" => Some(Self::Links),
+            "AREA_DRIVES" => Some(Self::Drives),
+            "AREA_CAPACITY" => Some(Self::Capacity),
+            "AREA_ATTACHMENTS" => Some(Self::Attachments),
+            "AREA_VOLUMES" => Some(Self::Volumes),
+            _ => None,
+        }
+    }
+}
+/// The result of a check, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Grade {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// No problem was found.
+    Ok = 1,
+    /// The check could not be made.
+    Unknown = 2,
+    /// There is a problem, but not on the path of the volume.
+    Elsewhere = 3,
+    /// A problem needs attention soon.
+    Warning = 4,
+    /// A problem needs attention now.
+    Error = 5,
+}
+impl Grade {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "GRADE_UNSPECIFIED",
+            Self::Ok => "GRADE_OK",
+            Self::Unknown => "GRADE_UNKNOWN",
+            Self::Elsewhere => "GRADE_ELSEWHERE",
+            Self::Warning => "GRADE_WARNING",
+            Self::Error => "GRADE_ERROR",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "GRADE_UNSPECIFIED" => Some(Self::Unspecified),
+            "GRADE_OK" => Some(Self::Ok),
+            "GRADE_UNKNOWN" => Some(Self::Unknown),
+            "GRADE_ELSEWHERE" => Some(Self::Elsewhere),
+            "GRADE_WARNING" => Some(Self::Warning),
+            "GRADE_ERROR" => Some(Self::Error),
+            _ => None,
+        }
+    }
+}
+/// The kinds of a guest's requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Operation {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// Requests that read.
+    Reads = 1,
+    /// Requests that write.
+    Writes = 2,
+    /// Requests that make earlier writes durable.
+    Flushes = 3,
+}
+impl Operation {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "OPERATION_UNSPECIFIED",
+            Self::Reads => "OPERATION_READS",
+            Self::Writes => "OPERATION_WRITES",
+            Self::Flushes => "OPERATION_FLUSHES",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "OPERATION_UNSPECIFIED" => Some(Self::Unspecified),
+            "OPERATION_READS" => Some(Self::Reads),
+            "OPERATION_WRITES" => Some(Self::Writes),
+            "OPERATION_FLUSHES" => Some(Self::Flushes),
+            _ => None,
+        }
+    }
+}
+/// A place where a request spends time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Stage {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The wait for blockd's data thread.
+    EventLoop = 1,
+    /// The round trip to a replica's node.
+    Network = 2,
+    /// The access to a drive.
+    Drive = 3,
+    /// The rest, which is mostly the wait behind other requests.
+    Queueing = 4,
+}
+impl Stage {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "STAGE_UNSPECIFIED",
+            Self::EventLoop => "STAGE_EVENT_LOOP",
+            Self::Network => "STAGE_NETWORK",
+            Self::Drive => "STAGE_DRIVE",
+            Self::Queueing => "STAGE_QUEUEING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "STAGE_UNSPECIFIED" => Some(Self::Unspecified),
+            "STAGE_EVENT_LOOP" => Some(Self::EventLoop),
+            "STAGE_NETWORK" => Some(Self::Network),
+            "STAGE_DRIVE" => Some(Self::Drive),
+            "STAGE_QUEUEING" => Some(Self::Queueing),
+            _ => None,
+        }
+    }
+}
+/// The effect of a change on its object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ConfigAction {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// The object is new.
+    Create = 1,
+    /// The object exists already.
+    Change = 2,
+}
+impl ConfigAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CONFIG_ACTION_UNSPECIFIED",
+            Self::Create => "CONFIG_ACTION_CREATE",
+            Self::Change => "CONFIG_ACTION_CHANGE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CONFIG_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "CONFIG_ACTION_CREATE" => Some(Self::Create),
+            "CONFIG_ACTION_CHANGE" => Some(Self::Change),
+            _ => None,
+        }
+    }
+}
+/// The kinds of objects in a configuration file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ConfigKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// A pool of drives.
+    Pool = 1,
+    /// A snapshot policy.
+    Policy = 2,
+    /// A class.
+    Class = 3,
+    /// A project.
+    Project = 4,
+    /// A volume.
+    Volume = 5,
+    /// A storage tier.
+    Tier = 6,
+    /// The settings of the read caches.
+    Cache = 7,
+    /// A lifecycle rule.
+    Rule = 8,
+}
+impl ConfigKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CONFIG_KIND_UNSPECIFIED",
+            Self::Pool => "CONFIG_KIND_POOL",
+            Self::Policy => "CONFIG_KIND_POLICY",
+            Self::Class => "CONFIG_KIND_CLASS",
+            Self::Project => "CONFIG_KIND_PROJECT",
+            Self::Volume => "CONFIG_KIND_VOLUME",
+            Self::Tier => "CONFIG_KIND_TIER",
+            Self::Cache => "CONFIG_KIND_CACHE",
+            Self::Rule => "CONFIG_KIND_RULE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CONFIG_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "CONFIG_KIND_POOL" => Some(Self::Pool),
+            "CONFIG_KIND_POLICY" => Some(Self::Policy),
+            "CONFIG_KIND_CLASS" => Some(Self::Class),
+            "CONFIG_KIND_PROJECT" => Some(Self::Project),
+            "CONFIG_KIND_VOLUME" => Some(Self::Volume),
+            "CONFIG_KIND_TIER" => Some(Self::Tier),
+            "CONFIG_KIND_CACHE" => Some(Self::Cache),
+            "CONFIG_KIND_RULE" => Some(Self::Rule),
+            _ => None,
+        }
+    }
+}
 /// Request of the `ListPools` call.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListPoolsRequest {}
@@ -7783,6 +8340,70 @@ impl ::prost::Name for Webhook {
         "/blockd.v1.Webhook".into()
     }
 }
+/// The report of `blockctl doctor`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Diagnosis {
+    /// Whether there are no findings.
+    #[prost(bool, tag = "1")]
+    pub ok: bool,
+    /// The root cause of the worst problem, which is also the first finding.
+    #[prost(message, optional, tag = "2")]
+    pub verdict: ::core::option::Option<Finding>,
+    /// The result for each area.
+    #[prost(message, repeated, tag = "3")]
+    pub checks: ::prost::alloc::vec::Vec<AreaCheck>,
+    /// The problems, with causes before their symptoms.
+    #[prost(message, repeated, tag = "4")]
+    pub findings: ::prost::alloc::vec::Vec<Finding>,
+    /// The problems that do not concern the volume of the request.
+    #[prost(message, repeated, tag = "5")]
+    pub elsewhere: ::prost::alloc::vec::Vec<Finding>,
+    /// One sentence for each check that could not be made.
+    #[prost(string, repeated, tag = "6")]
+    pub not_checked: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The path of the volume, if the request names one.
+    #[prost(message, optional, tag = "7")]
+    pub volume: ::core::option::Option<VolumePath>,
+}
+impl ::prost::Name for Diagnosis {
+    const NAME: &'static str = "Diagnosis";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Diagnosis".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Diagnosis".into()
+    }
+}
+/// The way from a volume's guest to its drives.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VolumePath {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// State of the volume. It is unknown without a leader.
+    #[prost(enumeration = "VolumeState", tag = "2")]
+    pub state: i32,
+    /// The node of the guest, if the volume is attached.
+    #[prost(string, optional, tag = "3")]
+    pub attached_on: ::core::option::Option<::prost::alloc::string::String>,
+    /// The drives that hold replicas, by node name.
+    #[prost(message, repeated, tag = "4")]
+    pub replicas: ::prost::alloc::vec::Vec<PathDrive>,
+    /// The latency, if the guest has made requests in the last minute.
+    #[prost(message, optional, tag = "5")]
+    pub latency: ::core::option::Option<PathLatency>,
+}
+impl ::prost::Name for VolumePath {
+    const NAME: &'static str = "VolumePath";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumePath".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumePath".into()
+    }
+}
 /// The part that a metad plays in the Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -9984,6 +10605,12 @@ impl ::prost::Name for SnapshotPart {
 words!(Callers);
 words!(StandbyState);
 words!(WriteMode);
+words!(Area);
+words!(Grade);
+words!(Operation);
+words!(Stage);
+words!(ConfigAction);
+words!(ConfigKind);
 words!(TierLevel);
 words!(ColdState);
 words!(LifecycleAction);

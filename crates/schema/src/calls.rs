@@ -65,6 +65,14 @@ fn callers(group: i32) -> Callers {
 }
 
 impl Call {
+    /// Returns whether HTTP offers a dry run of the call. A change with a request id is a Raft command, which the leader
+    /// can evaluate without proposing it. The two exceptions start work on the nodes instead.
+    #[must_use]
+    pub fn has_dry_run(&self) -> bool {
+        self.method.input().get_field_by_name("request_id").is_some()
+            && !matches!(self.method.name(), "VerifyVolume" | "MeasureVolume")
+    }
+
     fn new(method: MethodDescriptor) -> Call {
         let list = |name| option(&method.options(), name).as_list().unwrap_or_default().to_vec();
         Call {

@@ -1,8 +1,11 @@
 //! Conversions and derived values of the generated messages.
 
-use crate::v1::{self, ErrorDetail, NodeState};
+use crate::v1::{self, ErrorDetail, NodeState, SnapshotName};
 use proto::error::{ErrorCode, Failure};
 use proto::exit;
+use proto::text::{approximate_duration, count, drive_id, format_size, list, text_if};
+use std::fmt;
+use std::str::FromStr;
 use tenancy::roles::{Callers, Principal, Rights};
 
 impl ErrorDetail {
@@ -59,10 +62,40 @@ impl v1::Node {
 }
 
 impl v1::Volume {
+    /// Describes the resync of the volume's current session, if there is or was one.
+    #[must_use]
+    pub fn resync_text(&self) -> Option<String> {
+        let resync = self.resync.filter(|resync| resync.left_bytes > 0 || resync.moved_bytes > 0)?;
+        let [remaining, copied, rate] = [resync.left_bytes, resync.moved_bytes, resync.rate].map(format_size);
+        let eta = resync.seconds_left().map(|seconds| format!(", {} left", approximate_duration(seconds)));
+        Some(format!("{remaining} remaining, {copied} copied, {rate}/s{}", eta.unwrap_or_default()))
+    }
+
+    /// Summarizes the state in one line, for a client that waits for the volume.
+    #[must_use]
+    pub fn status_line(&self) -> String {
+        let state = self.state();
+        let v1::Volume { name, unhealthy_chunks: unhealthy, chunks, .. } = self;
+        let resync = self.resync_text().map(|resync| format!(", resync: {resync}")).unwrap_or_default();
+        format!("{name} is {state}, {unhealthy} of {} unhealthy{resync}", count(chunks, "chunk"))
+    }
+
     /// Returns the session of its guest, if it is attached.
     #[must_use]
     pub fn guest(&self) -> Option<&v1::Session> {
         self.session.as_ref().filter(|session| session.kind() == v1::SessionKind::Guest)
+    }
+}
+
+impl v1::Fault {
+    /// Describes the replicas on one drive that are not in sync, or the reason why a volume is frozen. In the
+    /// second case, the fault has no chunks and may have no drive. `since` follows the reason.
+    #[must_use]
+    pub fn describe(&self, since: &str) -> String {
+        let chunks = text_if(self.chunks > 0, format!("{} on ", count(self.chunks, "chunk")));
+        let location = format!("{chunks}{} drive {}: ", self.node_name, drive_id(self.drive));
+        let location = text_if(self.drive != 0, location);
+        format!("{location}{}{since}; {}", self.reason, self.action)
     }
 }
 
@@ -82,11 +115,53 @@ impl v1::Placement {
     }
 }
 
+impl SnapshotName {
+    /// Returns the name `VOLUME@SNAPSHOT`.
+    #[must_use]
+    pub fn new(volume: &str, snapshot: &str) -> SnapshotName {
+        SnapshotName { volume: volume.into(), snapshot: snapshot.into() }
+    }
+
+    /// Returns the name of a snapshot that metad described.
+    #[must_use]
+    pub fn of(snapshot: &v1::Snapshot) -> SnapshotName {
+        snapshot.name.clone().unwrap_or_default()
+    }
+}
+
+/// Both parts are required, because metad takes an empty snapshot name for the volume's current state.
+impl FromStr for SnapshotName {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<SnapshotName, &'static str> {
+        match text.split_once('@') {
+            Some((volume, snapshot)) if !volume.is_empty() && !snapshot.is_empty() => {
+                Ok(SnapshotName::new(volume, snapshot))
+            }
+            _ => Err("expected VOLUME@SNAPSHOT"),
+        }
+    }
+}
+
+impl fmt::Display for SnapshotName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{}", self.volume, self.snapshot)
+    }
+}
+
+impl fmt::Display for v1::ConfigChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let sign = if self.action() == v1::ConfigAction::Create { '+' } else { '~' };
+        write!(f, "{sign} {} {}", self.kind(), self.name)?;
+        if self.details.is_empty() { Ok(()) } else { write!(f, ": {}", list(&self.details)) }
+    }
+}
+
 impl v1::Snapshot {
     /// Derives `full_name` from `name`.
     #[must_use]
     pub fn with_full_name(self) -> v1::Snapshot {
-        let full_name = self.name.iter().map(|name| format!("{}@{}", name.volume, name.snapshot)).collect();
+        let full_name = self.name.iter().map(SnapshotName::to_string).collect();
         v1::Snapshot { full_name, ..self }
     }
 }

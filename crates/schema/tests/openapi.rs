@@ -171,6 +171,13 @@ impl Components {
                 "content": {"application/json": {"schema": self.object(&body, Side::Request)}},
             });
         }
+        if call.has_dry_run() {
+            let schema =
+                json!({"type": "boolean", "description": "Checks the request without changing anything."});
+            let parameter = json!({"name": "dry_run", "in": "query", "required": false, "schema": schema});
+            operation["parameters"].as_array_mut().unwrap().push(parameter);
+            operation["responses"]["204"] = json!({"description": "The dry run has passed."});
+        }
         let output = call.method.output();
         if output.fields().len() == 0 {
             operation["responses"]["204"] = json!({"description": "The call has succeeded."});

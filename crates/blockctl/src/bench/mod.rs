@@ -6,16 +6,15 @@
 
 mod report;
 
-use crate::admin::{self, LocalNode};
-use crate::commands::{runtime, volume};
+use crate::commands::volume;
 use crate::context::Context;
 use crate::error::{ErrorCode, Failure, Result};
+use crate::local::LocalNode;
 use crate::output::{Output, exact_size};
 use crate::progress::Progress;
-use crate::transfer::{interrupt, receive};
+use crate::runtime::{handle_interrupts, runtime};
 use crate::values;
 use api::v1;
-use api::v1::blockd_admin_client::BlockdAdminClient;
 use client::control::{Control, Rpc, request_id};
 use client::nbd_client::{Client, Settings};
 use client::uri::Uri;
@@ -28,6 +27,7 @@ use std::collections::HashMap;
 use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 use tokio::runtime::Runtime;
+use transfer::interrupt::{self, receive};
 
 /// The size of the writes that fill the volume, and its smallest size.
 const FILL_BYTES: usize = 4 << 20;
@@ -35,8 +35,6 @@ const FILL_BYTES: usize = 4 << 20;
 const EXPIRES_AFTER: &str = "2m";
 /// The command refuses to fill any drive beyond this percentage.
 const FILL_PERCENT_MAX: u64 = 90;
-/// The leader waits eight seconds for the nodes' tests.
-const EXAMINE_TIMEOUT: Duration = Duration::from_secs(12);
 const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Measure the speed of a scratch volume, and check it against the promises of the classes.
@@ -96,11 +94,9 @@ enum Step {
 
 impl Bench {
     pub fn run(self, context: &Context) -> Result<Output> {
-        interrupt::install()?;
+        handle_interrupts()?;
         let runtime = runtime()?;
-        let mut blockd = BlockdAdminClient::new(runtime.block_on(self.local.connect(context))?);
-        let node =
-            runtime.block_on(blockd.status(v1::BlockdStatusRequest {})).map_err(admin::failure)?.into_inner();
+        let node = runtime.block_on(self.local.status(context))?;
         let request = self.volume_request(node.node);
         let (name, size) = (request.name.clone(), exact_size(request.size));
         let change = context.change(&format!("create, measure and delete a scratch volume of {size}"))?;
@@ -147,7 +143,7 @@ impl Scratch {
             volume::wait_until_ready(control, name).await?;
             let properties =
                 control.call(v1::GetPropertiesRequest { name: name.into() }, Rpc::get_properties);
-            let (volume, properties) = (volume::fetch(control, name).await?, properties.await?.properties);
+            let (volume, properties) = (control.volume(name).await?, properties.await?.properties);
             let drives = control.call(v1::ListDrivesRequest {}, Rpc::list_drives).await?.drives;
             Ok::<_, Failure>((volume, properties, drives))
         })?;
@@ -156,9 +152,8 @@ impl Scratch {
 
         // The drives and links are tested first, while they carry none of this command's load.
         let request = v1::ExamineRequest { links: true, drives: true, ..Default::default() };
-        let patient = control.with_timeout(EXAMINE_TIMEOUT).with_attempt_timeout(EXAMINE_TIMEOUT);
-        let floor = match self.runtime.block_on(patient.call(request, Rpc::examine)) {
-            Ok(examination) => Ok(Floor::new(self.node.node, &volume, &drives, &examination.nodes)),
+        let floor = match self.runtime.block_on(control.examine(request)) {
+            Ok(nodes) => Ok(Floor::new(self.node.node, &volume, &drives, &nodes)),
             Err(error) => Err(Failure::from(error).message),
         };
         interrupt::check()?;

@@ -2,9 +2,9 @@
 
 use super::job::DrainOptions;
 use super::pool;
-use crate::admin;
 use crate::context::Context;
 use crate::error::{ErrorCode, Failure, Result};
+use crate::local;
 use crate::output::{Output, count, details, drive_id, lasting, table, text_if};
 use api::v1;
 use api::v1::blockd_admin_client::BlockdAdminClient;
@@ -111,7 +111,7 @@ pub struct Add {
     #[arg(long)]
     node: Option<String>,
     /// Path of blockd's admin socket.
-    #[arg(long, value_name = "PATH", default_value = admin::DEFAULT_SOCKET)]
+    #[arg(long, value_name = "PATH", default_value = local::DEFAULT_SOCKET)]
     socket: PathBuf,
     /// Add a drive that is already formatted for this node, and keep its data.
     #[arg(long)]
@@ -137,7 +137,7 @@ impl Add {
             return Err(Failure::usage("--node only applies to a development cluster (--dir)", fix));
         }
         // The default socket belongs to this machine's own blockd, which is not part of a development cluster.
-        if self.node.is_none() && context.dir.is_some() && self.socket.as_os_str() == admin::DEFAULT_SOCKET {
+        if self.node.is_none() && context.dir.is_some() && self.socket.as_os_str() == local::DEFAULT_SOCKET {
             let fix = "name the node that gets the drive, such as --node n1";
             return Err(Failure::usage("--dir requires --node", fix));
         }
@@ -154,14 +154,14 @@ impl Add {
         };
 
         let mut blockd =
-            BlockdAdminClient::new(admin::connect(context, self.node.as_deref(), &self.socket).await?);
+            BlockdAdminClient::new(local::connect(context, self.node.as_deref(), &self.socket).await?);
         let (force, pool) = (self.force.unwrap_or_default(), self.pool.clone().unwrap_or_default());
         let slices = self.slices.map_or(0, u32::from);
         let request =
             v1::AddDriveRequest { path: path.clone(), format: !self.no_format, force, slices, pool };
         let request = api::dry_run::request(request, preview.as_ref().map(|_| 0));
         let Some(added) =
-            api::dry_run::outcome(blockd.add_drive(request).await).map_err(admin::failure)?.into_inner()
+            api::dry_run::outcome(blockd.add_drive(request).await).map_err(local::failure)?.into_inner()
         else {
             return Ok(preview.unwrap_or_default());
         };

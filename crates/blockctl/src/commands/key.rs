@@ -1,6 +1,6 @@
 //! `blockctl key`: manages the keys of encrypted volumes. Only `generate` handles a secret, and it needs no cluster.
 
-use crate::change::{Change, check_creatable};
+use crate::change::Change;
 use crate::context::Context;
 use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, count, details, list, table, text_if};
@@ -16,6 +16,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tempfile::NamedTempFile;
+use transfer::check_creatable;
 
 /// The time that metad may take to wrap all keys. It makes many requests to a key service for that.
 const REWRAP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -98,13 +99,6 @@ pub fn export_reminder(volume: &v1::Volume) -> String {
         !volume.key.is_empty(),
         "\nIt is encrypted with a new key. To be able to recover it, run: blockctl key export FILE",
     )
-}
-
-/// Warns if `volume` is encrypted, because the copy that goes to `destination` is not.
-pub fn warn_of_plaintext(volume: &v1::Volume, destination: &str) {
-    if !volume.key.is_empty() {
-        eprintln!("warning: volume {} is encrypted, but its export to {destination} is not", volume.name);
-    }
 }
 
 fn generate(context: &Context, file: Option<PathBuf>) -> Result<Output> {
@@ -202,7 +196,7 @@ fn list_keys(all: &v1::Keys) -> Output {
 
 /// Returns a client for a request that wraps many keys. A repeated attempt would start that work again.
 pub fn for_rewrapping(control: &Control) -> Control {
-    control.with_timeout(REWRAP_TIMEOUT).with_attempt_timeout(REWRAP_TIMEOUT)
+    control.patient(REWRAP_TIMEOUT)
 }
 
 async fn rotate(context: &Context, rewrap_only: bool) -> Result<Output> {

@@ -1,6 +1,5 @@
 //! `blockctl load`: the command line of the load generator in [`load`].
 
-use crate::change::check_creatable;
 use crate::context::Context;
 use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, details};
@@ -12,6 +11,7 @@ use proto::text::{format_duration, format_size, parse_size};
 use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::Duration;
+use transfer::check_creatable;
 
 /// Write random data to a volume and log every acknowledgement, to test for lost writes.
 ///

@@ -29,13 +29,11 @@ mod user;
 pub mod volume;
 
 use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
+use crate::error::{ErrorCode, Result};
 use crate::output::Output;
+use crate::runtime::block_on;
 use clap::{CommandFactory, Parser, Subcommand};
 use serde_json::json;
-use std::pin::Pin;
-use tokio::runtime::Runtime;
-use tokio::signal::unix::{SignalKind, signal};
 
 /// Administer a blockd cluster.
 ///
@@ -222,35 +220,6 @@ impl Command {
             }
         }
     }
-}
-
-/// Creates a single-threaded Tokio runtime.
-pub fn runtime() -> Result<Runtime> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| Failure::io("the async runtime", &error))
-}
-
-/// Runs an async handler until it finishes, or until SIGINT or SIGTERM arrives.
-///
-/// A signal drops the handler's future instead of killing the process, so destructors can clean up.
-pub fn block_on<T>(handler: impl Future<Output = Result<T>>) -> Result<T> {
-    // With the handler's type erased, the runtime is compiled once for each `T` instead of once for each command.
-    block_on_erased(std::pin::pin!(handler))
-}
-
-fn block_on_erased<T>(handler: Pin<&mut dyn Future<Output = Result<T>>>) -> Result<T> {
-    runtime()?.block_on(async {
-        let mut terminate =
-            signal(SignalKind::terminate()).map_err(|e| Failure::io("signal handling", &e))?;
-        tokio::select! {
-            result = handler => return result,
-            _ = tokio::signal::ctrl_c() => {}
-            _ = terminate.recv() => {}
-        }
-        Err(Failure::interrupted()
-            .cause("if the command had already requested a change, that change may still take effect")
-            .fix("before repeating a command that changes something, check whether it took effect"))
-    })
 }
 
 #[cfg(test)]

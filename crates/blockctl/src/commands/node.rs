@@ -1,13 +1,12 @@
 //! `blockctl node`.
 
 use super::job::DrainOptions;
-use crate::admin;
 use crate::change::Change;
 use crate::context::Context;
 use crate::error::Result;
+use crate::local;
 use crate::output::{Output, approximate_duration, count, details, drive_id, lasting, list, table};
 use api::v1;
-use api::v1::blockd_admin_client::BlockdAdminClient;
 use client::control::{ControlError, Rpc, request_id};
 use proto::text::format_size;
 use schema::json;
@@ -30,7 +29,7 @@ pub enum Command {
     /// The command asks blockd directly, and so also works while the cluster has no metadata quorum. It exits with
     /// 0 whenever blockd responds, even if blockd reports problems.
     #[command(after_help = examples!("node status"))]
-    Status(admin::LocalNode),
+    Status(local::LocalNode),
     /// Register a node in advance, and print the settings for its blockd.toml.
     ///
     /// `cluster join` does not need this. The node still needs a join token to obtain its certificate.
@@ -221,9 +220,8 @@ fn shard_table(shards: &[v1::ShardActivity]) -> String {
     table(&["SHARD", "CPU", "DRIVES", "OPEN VOLUMES"], shards.iter().enumerate().map(row))
 }
 
-async fn status(context: &Context, local: &admin::LocalNode) -> Result<Output> {
-    let mut blockd = BlockdAdminClient::new(local.connect(context).await?);
-    let status = blockd.status(v1::BlockdStatusRequest {}).await.map_err(admin::failure)?.into_inner();
+async fn status(context: &Context, local: &local::LocalNode) -> Result<Output> {
+    let status = local.status(context).await?;
     let cluster = hex::encode(&status.cluster);
     let open = |export: &v1::BlockdExport| format!("{} ({})", export.volume, count(export.clients, "client"));
     let lines_or_none = |lines: &[String]| if lines.is_empty() { "none".into() } else { lines.join("\n") };
@@ -241,7 +239,7 @@ async fn status(context: &Context, local: &admin::LocalNode) -> Result<Output> {
 }
 
 async fn ok_to_stop(context: &Context, node: Option<String>) -> Result<Output> {
-    let node = named_or_local(context, node).await?;
+    let node = named_or_local(node).await?;
     let check = context.control()?.call(v1::CheckStopRequest { node }, Rpc::check_stop).await?;
     let name = &check.name;
     let mut lines = vec![match (check.ok, check.up) {
@@ -267,19 +265,16 @@ async fn ok_to_stop(context: &Context, node: Option<String>) -> Result<Output> {
 }
 
 /// Returns `node`, or else asks the local blockd for the name of its node.
-async fn named_or_local(context: &Context, node: Option<String>) -> Result<String> {
+async fn named_or_local(node: Option<String>) -> Result<String> {
     if let Some(node) = node {
         return Ok(node);
     }
-    let channel = admin::connect(context, None, admin::DEFAULT_SOCKET.as_ref()).await;
-    let channel = channel.map_err(|error| error.fix("name the node in the command, or start blockd"))?;
-    let status =
-        BlockdAdminClient::new(channel).status(v1::BlockdStatusRequest {}).await.map_err(admin::failure)?;
-    Ok(status.into_inner().name)
+    let status = local::status(local::DEFAULT_SOCKET.as_ref()).await;
+    Ok(status.map_err(|error| error.fix("name the node in the command, or start blockd"))?.name)
 }
 
 async fn maintenance(context: &Context, node: Option<String>, on: bool) -> Result<Output> {
-    let node = named_or_local(context, node).await?;
+    let node = named_or_local(node).await?;
     let change =
         context.change(&format!("{} the maintenance of node {node}", if on { "start" } else { "end" }))?;
     let request = v1::SetMaintenanceRequest { node, on, request_id: request_id() };

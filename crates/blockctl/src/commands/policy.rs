@@ -4,13 +4,12 @@ use crate::context::Context;
 use crate::error::Result;
 use crate::output::{Output, ago, count, details, list, table, text_if};
 use crate::values;
+use admin::values::parse_jitter;
 use api::v1;
 use client::control::{Rpc, request_id};
 use proto::text::{format_date, format_duration};
 use schema::json;
 use std::time::Duration;
-
-const JITTER_MAX: Duration = Duration::from_secs(86_400);
 
 #[derive(clap::Subcommand, Debug)]
 #[command(infer_subcommands = true)]
@@ -109,12 +108,6 @@ struct Retention {
     /// Keep the last snapshot of each of N years.
     #[arg(long, value_name = "N", default_value_t = 0)]
     keep_yearly: u32,
-}
-
-/// Parses the jitter of a policy.
-pub fn parse_jitter(text: &str) -> std::result::Result<Duration, String> {
-    let jitter = values::duration(text)?;
-    if jitter > JITTER_MAX { Err("the maximum is 24h".into()) } else { Ok(jitter) }
 }
 
 impl Create {

@@ -286,8 +286,7 @@ impl Move {
         let Some(response) = change.send(request, Rpc::move_volume).await? else {
             return Ok(change.preview());
         };
-        let show = v1::ShowVolumeRequest { name: name.clone(), ..Default::default() };
-        let volume = change.control().call(show, Rpc::show_volume).await?.volume.unwrap_or_default();
+        let volume = change.control().volume(name).await?;
         let placement = volume.placement.unwrap_or_default();
         if !placement.inherited_pools.is_empty() {
             eprintln!(

@@ -1,11 +1,11 @@
 //! `blockctl snapshot`. The data transfer of `diff`, `export` and `import` is in [`crate::transfer`].
 
-use super::block_on;
 use super::volume::select::Selection;
 use super::volume::space::{self, SnapshotUsage};
 use crate::context::Context;
 use crate::error::{Failure, Result};
 use crate::output::{Output, ago, count, details, list, now_ms, table, text_if, time_of_day};
+use crate::runtime::block_on;
 use crate::transfer;
 use crate::values::{self, SnapshotName};
 use api::v1;
@@ -192,7 +192,7 @@ pub fn time_suffix() -> String {
 impl Create {
     fn request(&self, names: &[SnapshotName]) -> v1::CreateSnapshotsRequest {
         v1::CreateSnapshotsRequest {
-            names: names.iter().map(SnapshotName::to_api).collect(),
+            names: names.to_vec(),
             labels: self.label.iter().cloned().collect(),
             protect_until_ms: self.protect_until,
             request_id: request_id(),
@@ -369,7 +369,7 @@ async fn list_snapshots(context: &Context, volume: Option<String>, options: &Spa
 async fn show(context: &Context, name: &SnapshotName, options: &SpaceOptions) -> Result<Output> {
     let control = context.control()?;
     let snapshot =
-        control.call(v1::ShowSnapshotRequest { name: Some(name.to_api()) }, Rpc::show_snapshot).await?;
+        control.call(v1::ShowSnapshotRequest { name: Some(name.clone()) }, Rpc::show_snapshot).await?;
     let usage = options.measure(&control, std::slice::from_ref(&snapshot)).await?;
     Ok(usage.flag_incomplete(format_snapshot(&snapshot, usage.get(&snapshot))))
 }
@@ -421,7 +421,7 @@ async fn rename(context: &Context, name: &SnapshotName, new_name: &str) -> Resul
     let to = new_name.strip_prefix(&format!("{}@", name.volume)).unwrap_or(new_name).to_owned();
     let outcome = format!("snapshot {name} to {}@{to}", name.volume);
     let change = context.change(&format!("rename {outcome}"))?;
-    let request = v1::RenameSnapshotRequest { name: Some(name.to_api()), to, request_id: request_id() };
+    let request = v1::RenameSnapshotRequest { name: Some(name.clone()), to, request_id: request_id() };
     change.send(request, Rpc::rename_snapshot).await?;
     Ok(change.report(Output::message("snapshot.rename/1", format!("Renamed {outcome}"))))
 }
@@ -429,7 +429,7 @@ async fn rename(context: &Context, name: &SnapshotName, new_name: &str) -> Resul
 async fn delete(context: &Context, names: &[SnapshotName]) -> Result<Output> {
     let change = context.destructive_change(&format!("delete {}", describe(names)), &list(names))?;
     for (index, name) in names.iter().enumerate() {
-        let request = v1::DeleteSnapshotRequest { name: Some(name.to_api()), request_id: request_id() };
+        let request = v1::DeleteSnapshotRequest { name: Some(name.clone()), request_id: request_id() };
         let result = change.send(request, Rpc::delete_snapshot).await;
         result.map_err(|error| change.failed_after(&names[..index], error))?;
     }
@@ -448,7 +448,7 @@ async fn protect(
         _ => ("protect", "Protected", format!("snapshot {name} until {}", format_date(until_ms))),
     };
     let change = context.change(&format!("{verb} {object}"))?;
-    let (name, force) = (Some(name.to_api()), force.unwrap_or_default());
+    let (name, force) = (Some(name.clone()), force.unwrap_or_default());
     let request = v1::ProtectSnapshotRequest { name, until_ms, force, request_id: request_id() };
     change.send(request, Rpc::protect_snapshot).await?;
     Ok(change.report(Output::message("snapshot.protect/1", format!("{past_tense} {object}"))))
@@ -468,7 +468,7 @@ async fn label(context: &Context, name: &SnapshotName, labels: &[String]) -> Res
     }
     let change = context.change(&format!("update the labels of snapshot {name}: {}", list(labels)))?;
     let request =
-        v1::LabelSnapshotRequest { name: Some(name.to_api()), set, remove, request_id: request_id() };
+        v1::LabelSnapshotRequest { name: Some(name.clone()), set, remove, request_id: request_id() };
     change.send(request, Rpc::label_snapshot).await?;
     Ok(change.report(Output::message("snapshot.label/1", format!("Updated the labels of snapshot {name}"))))
 }
@@ -480,7 +480,7 @@ mod tests {
     #[test]
     fn show_omits_properties_that_are_not_set() {
         let snapshot = v1::Snapshot {
-            name: Some(SnapshotName::new("v", "a").to_api()),
+            name: Some(SnapshotName::new("v", "a")),
             sealed: true,
             created_ms: 951_782_400_000,
             protect_until_ms: 1_795_316_645_000,

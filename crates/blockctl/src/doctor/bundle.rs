@@ -2,13 +2,12 @@
 //!
 //! The bundle never reads a state directory, where the keys are, and all its files pass through [`redact`].
 
-use super::evidence::Evidence;
-use super::gather::admin_sockets;
-use super::redact::redact;
+use super::admin_sockets;
 use crate::commands::Cli;
 use crate::context::Context;
 use crate::error::{ErrorCode, Failure, Result, from_clap};
 use crate::output::{Format, Output};
+use admin::doctor::{Evidence, redact};
 use clap::Parser;
 use dev_cluster::DevCluster;
 use flate2::Compression;

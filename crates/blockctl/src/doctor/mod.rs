@@ -1,22 +1,19 @@
-//! `blockctl doctor`: examines the cluster or one volume, and names the root cause of its problems.
-//!
-//! [`gather`] does all the I/O, and fills an [`Evidence`](evidence::Evidence) with whatever responds. The [`rules`]
-//! are pure functions of the evidence, and add findings to a [`Report`](report::Report). The report chooses the
-//! verdict, and [`render`] formats it. [`bundle`] writes the archive of `--bundle`.
+//! `blockctl doctor`. It runs [`admin::doctor`] itself instead of asking the leader, so that it works without a quorum.
 
 mod bundle;
-mod evidence;
-mod gather;
-mod redact;
 mod render;
-mod report;
-mod rules;
 
-use crate::commands::block_on;
 use crate::context::Context;
-use crate::error::Result;
+use crate::error::{Result, exit};
+use crate::local;
 use crate::output::Output;
+use crate::runtime::block_on;
+use admin::doctor::{DAEMON_TIMEOUT, Evidence, Survey, diagnose};
+use api::v1;
+use dev_cluster::Role;
 use std::path::PathBuf;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 /// Check the cluster or one volume, and name the cause of any problem.
 ///
@@ -38,15 +35,14 @@ pub struct Doctor {
 
 impl Doctor {
     pub fn run(self, context: &Context) -> Result<Output> {
-        let volume = self.volume.as_deref();
         if let Some(path) = &self.bundle {
             bundle::check_path(path)?;
             if let Some(preview) = context.preview(&format!("write a support bundle to {}", path.display())) {
                 return Ok(preview);
             }
         }
-        let evidence = block_on(gather::gather(context, volume, self.bundle.is_some()))?;
-        let report = rules::diagnose(&evidence);
+        let evidence = block_on(gather(context, self.volume, self.bundle.is_some()))?;
+        let report = diagnose(&evidence);
         let mut output = render::output(&report);
         if let Some(path) = &self.bundle {
             let missing = bundle::write(context, path, evidence, &output)?;
@@ -54,4 +50,38 @@ impl Doctor {
         }
         Ok(output)
     }
+}
+
+/// Asks all daemons. With `logs`, they also send their logs and metrics.
+async fn gather(context: &Context, volume: Option<String>, logs: bool) -> Result<Evidence> {
+    let mut evidence = Evidence { is_dev: context.dir.is_some(), ..Evidence::new(volume) };
+    match context.control() {
+        Ok(control) => {
+            let survey = Survey::new(control.endpoints(), control.tls().cloned(), logs);
+            admin::doctor::gather(&control, survey, &mut evidence).await?;
+        }
+        Err(error) if error.exit == exit::UNREACHABLE => evidence.leader_error = Some(error),
+        Err(error) => return Err(error),
+    }
+    // This comes last, so that a blockd has had as long as this process to notice the loss of the leader.
+    evidence.local_nodes = ask_local(admin_sockets(context)?).await;
+    Ok(evidence)
+}
+
+/// Returns the admin sockets of the cluster's blockds on this host.
+fn admin_sockets(context: &Context) -> Result<Vec<PathBuf>> {
+    let Some(cluster) = context.dev_cluster()? else {
+        // A cluster that the command line names need not be the one to which this host belongs.
+        return Ok(Vec::from_iter((!context.names_cluster()).then(|| local::DEFAULT_SOCKET.into())));
+    };
+    let nodes = cluster.daemons()?.into_iter().filter(|daemon| daemon.role == Role::Blockd);
+    Ok(nodes.map(|node| cluster.admin_socket(node.number)).collect())
+}
+
+async fn ask_local(sockets: Vec<PathBuf>) -> Vec<v1::BlockdStatus> {
+    let ask = |socket: PathBuf| timeout(DAEMON_TIMEOUT, async move { local::status(&socket).await });
+    let responses = JoinSet::from_iter(sockets.into_iter().map(ask)).join_all().await;
+    let mut nodes: Vec<_> = responses.into_iter().flatten().flatten().collect();
+    nodes.sort_by_key(|status| status.node);
+    nodes
 }

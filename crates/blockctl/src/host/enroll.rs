@@ -3,9 +3,9 @@
 use super::installation::{Daemon, Installation};
 use super::network::{check_local, route_to};
 use super::{DATA_PORT, METAD_PORT};
-use crate::admin;
 use crate::context::Context;
 use crate::error::{ErrorCode, Failure, Result, exit};
+use crate::local;
 use crate::output::{Output, details};
 use api::v1;
 use api::v1::blockd_admin_client::BlockdAdminClient;
@@ -456,7 +456,7 @@ impl Host {
         let reconfigured = self.configure_blockd(storage)?;
         let socket = self.blockd.admin_socket();
         let is_registered = async || {
-            let Ok(channel) = admin::connect_socket(&socket).await else { return false };
+            let Ok(channel) = local::connect_socket(&socket).await else { return false };
             let status = BlockdAdminClient::new(channel).status(v1::BlockdStatusRequest {}).await;
             let Ok(status) = status.map(tonic::Response::into_inner) else { return false };
             let reaches_peers = status.peers.is_empty() || status.peers.iter().any(|peer| peer.connected);

@@ -69,6 +69,6 @@ impl Cluster {
     }
 
     fn key_control(&self) -> Control {
-        self.control.with_timeout(KEY_SERVICE_TIMEOUT).with_attempt_timeout(KEY_SERVICE_TIMEOUT)
+        self.control.patient(KEY_SERVICE_TIMEOUT)
     }
 }

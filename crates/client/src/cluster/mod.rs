@@ -18,19 +18,14 @@ pub use watch::{VolumeMetrics, Watch};
 use crate::control::{Control, DEFAULT_TIMEOUT, Rpc, request_id};
 use crate::discovery::discover;
 use crate::follow::Follower;
+use crate::requests::READY_TIMEOUT;
 use crate::selector::Selector;
 use crate::v1;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
-/// The time that the drives may take to create a volume's replicas.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time that metad may hold one request while it waits for a volume. It allows at most one second.
-const LONG_POLL_MS: u32 = 500;
-const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// A snapshot may have to wait for an earlier one, for a session to open, and for a leader election.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -133,8 +128,7 @@ impl Cluster {
     ///
     /// Fails if the volume is [not found](Error::is_not_found).
     pub async fn volume(&self, name: &str) -> Result<v1::Volume> {
-        let request = v1::ShowVolumeRequest { name: name.into(), ..Default::default() };
-        Ok(self.control.call(request, Rpc::show_volume).await?.volume.unwrap_or_default())
+        Ok(self.control.volume(name).await?)
     }
 
     /// Returns the effective properties of a volume by key, as `blockctl volume get` does.
@@ -340,25 +334,13 @@ impl Cluster {
     }
 
     async fn wait_until_ready(&self, name: &str) -> Result<v1::Volume> {
-        let deadline = Instant::now() + READY_TIMEOUT;
-        let request = v1::WaitVolumeRequest {
-            name: name.into(),
-            state: v1::WaitFor::Ready.into(),
-            timeout_ms: LONG_POLL_MS,
-        };
-        while !self.control.call(request.clone(), Rpc::wait_volume).await?.reached {
-            if Instant::now() >= deadline {
-                return Err(Error::NotReady(name.into()));
-            }
-            sleep(RETRY_INTERVAL).await;
+        if !self.control.reaches(name, v1::WaitFor::Ready, READY_TIMEOUT).await? {
+            return Err(Error::NotReady(name.into()));
         }
         self.volume(name).await
     }
 }
 
-/// Both parts are required, because metad takes an empty snapshot name for the volume's current state.
 fn snapshot_name(text: &str) -> Result<v1::SnapshotName> {
-    let parts = text.split_once('@').filter(|(volume, snapshot)| !volume.is_empty() && !snapshot.is_empty());
-    let (volume, snapshot) = parts.ok_or_else(|| Error::InvalidSnapshotName(text.into()))?;
-    Ok(v1::SnapshotName { volume: volume.into(), snapshot: snapshot.into() })
+    text.parse().map_err(|_| Error::InvalidSnapshotName(text.into()))
 }

@@ -171,6 +171,19 @@ pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(ORIGIN.scope(ORIGIN.with(Origin::clone), task));
 }
 
+/// Returns a router that handles each request as another call by the current request's caller. It checks the caller's
+/// credential and role anew each time, and ignores the headers that name a caller.
+pub fn for_current_caller(driver: Driver, routes: axum::Router) -> axum::Router {
+    let outer = ORIGIN.with(Origin::clone);
+    axum::Router::new().fallback(move |request: Request| async move {
+        let mut origin = Origin { object: Arc::default(), ..outer };
+        origin.caller.entry.action = calls::name(request.uri().path()).into();
+        let is_current = ORIGIN.sync_scope(origin.clone(), || check_again(&driver.roster()));
+        let admitted = is_current.and_then(|()| origin.authorize());
+        origin.serve(admitted, Some(&driver.recorder), &routes, request).await
+    })
+}
+
 /// Fails if the caller's certificate or token has been revoked, replaced or has expired since its request arrived.
 pub fn check_again(roster: &Roster) -> Result<(), Status> {
     let Origin { peer, token, caller, .. } = ORIGIN.with(Origin::clone);

@@ -115,6 +115,18 @@ impl ClusterService for ClusterRpc {
         Ok(Response::new(self.members.describe(request.into_inner().with_log)))
     }
 
+    async fn diagnose(&self, request: Request<v1::DiagnoseRequest>) -> RpcResult<v1::Diagnosis> {
+        self.run_doctor(request.into_inner()).await
+    }
+
+    async fn apply_config(&self, request: Request<v1::ApplyConfigRequest>) -> RpcResult<v1::ConfigChanges> {
+        self.run_apply(request.into_inner()).await
+    }
+
+    async fn export_config(&self, _: Request<v1::ExportConfigRequest>) -> RpcResult<v1::ExportedConfig> {
+        self.run_export().await
+    }
+
     async fn token(&self, request: Request<v1::TokenRequest>) -> RpcResult<v1::TokenResponse> {
         self.members.issuer.create_token(request.into_inner()).await.map(Response::new)
     }

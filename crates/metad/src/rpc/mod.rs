@@ -14,7 +14,7 @@ pub mod leadership;
 pub mod local;
 pub mod members;
 pub mod node;
-
+mod operations;
 pub mod pools;
 mod protection;
 pub mod provisioning;

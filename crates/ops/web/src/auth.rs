@@ -25,6 +25,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The size limit of a request's body, in bytes. It fits a snapshot with the maximum number of labels.
 const BODY_MAX: usize = 32 << 10;
+/// The limit for the body that carries a configuration file.
+const APPLY_BODY_MAX: usize = 1 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The conditions for using a route.
@@ -146,15 +148,19 @@ pub fn trust(request: &Parts) {
 }
 
 /// Receives the whole body.
-async fn read_body(body: Body) -> Result<Body> {
-    let failure = |status, cause| {
+async fn read_body(body: Body, action: &str) -> Result<Body> {
+    let limit = if action == "POST /api/v1/apply" { APPLY_BODY_MAX } else { BODY_MAX };
+    let failure = |status, cause: &str| {
         let mut error = Error::malformed(cause);
         error.status = status;
         error
     };
-    match tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, BODY_MAX)).await {
+    match tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, limit)).await {
         Ok(Ok(bytes)) => Ok(bytes.into()),
-        Ok(Err(_)) => Err(failure(StatusCode::PAYLOAD_TOO_LARGE, "its body is incomplete or exceeds 32 KiB")),
+        Ok(Err(_)) => Err(failure(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            &format!("its body is incomplete or exceeds {} KiB", limit >> 10),
+        )),
         Err(_) => Err(failure(StatusCode::REQUEST_TIMEOUT, "its body did not arrive within 10 seconds")),
     }
 }
@@ -180,7 +186,7 @@ pub async fn guard(
     };
     let caller = identify(&app, &head).await.inspect_err(|error| record(None, error))?;
     // Otherwise a client could hold a request open until its token is revoked, and choose the body then.
-    let body = read_body(body).await?;
+    let body = read_body(body, &permission.action).await?;
     authorize(&app, &caller, &permission).await.inspect_err(|error| record(Some(&caller.token), error))?;
     head.extensions.insert(Caller { client, ..caller });
     Ok(next.run(Request::from_parts(head, body)).await)

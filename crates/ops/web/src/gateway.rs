@@ -10,7 +10,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use client::control::{DEFAULT_TIMEOUT, request_id};
+use client::control::{DEFAULT_TIMEOUT, dry_run_id, request_id};
 use schema::calls::{Call, Route};
 use schema::json::{self, Object};
 use schema::reflect::{DynamicMessage, json_fields};
@@ -38,16 +38,26 @@ pub async fn serve(
     Extension((call, route)): Extension<(&'static Call, &'static Route)>,
     Extension(caller): Extension<Caller>,
     Path(path): Path<Parameters>,
-    Query(query): Query<Parameters>,
+    Query(mut query): Query<Parameters>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Response> {
+    let dry_run = take_dry_run(call, &mut query)?;
     let request = assemble(call, route, path, query, parse_body(&headers, &body)?)?;
-    let response = respond(&app, caller, call, route, request).await;
+    let response = respond(&app, caller, call, route, request, dry_run).await;
     if route.method != "GET" {
         app.refresh().await;
     }
     response
+}
+
+/// Removes the parameter `dry_run` from the query, and returns its value.
+fn take_dry_run(call: &Call, query: &mut Parameters) -> Result<bool> {
+    let Some(index) = query.iter().position(|(key, _)| key == "dry_run") else { return Ok(false) };
+    if !call.has_dry_run() {
+        return Err(Error::malformed("this route does not take dry_run in its query"));
+    }
+    query.remove(index).1.parse().map_err(|_| Error::malformed("dry_run must be true or false"))
 }
 
 fn parse_body(headers: &HeaderMap, body: &[u8]) -> Result<Object> {
@@ -118,16 +128,20 @@ async fn respond(
     call: &'static Call,
     route: &Route,
     request: DynamicMessage,
+    dry_run: bool,
 ) -> Result<Response> {
     let json = if is_forwarded(call) {
         let control = app.monitor.control();
         let control = match &*route.method {
-            "GET" => control.with_timeout(DEFAULT_TIMEOUT).with_attempt_timeout(DEFAULT_TIMEOUT),
+            "GET" => control.patient(DEFAULT_TIMEOUT),
             _ if request.has_field_by_name(REQUEST_ID) => control.with_timeout(CHANGE_TIMEOUT),
-            _ => control.with_timeout(SLOW_CHANGE_TIMEOUT).with_attempt_timeout(SLOW_CHANGE_TIMEOUT),
+            _ => control.patient(SLOW_CHANGE_TIMEOUT),
         };
-        let mut messages =
-            control.call_dynamic(call, Attributed::new(&caller, request).into_request()).await?;
+        let mut request = Attributed::new(&caller, request).into_request();
+        api::dry_run::mark(&mut request, dry_run.then(dry_run_id));
+        let Some(mut messages) = control.call_dynamic(call, request).await? else {
+            return Ok(StatusCode::NO_CONTENT.into_response());
+        };
         if call.method.is_server_streaming() {
             return v1::stream::relay(app.clone(), caller, messages);
         }

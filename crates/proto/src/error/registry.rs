@@ -808,7 +808,7 @@ error_codes! {
     NOT_APPLICABLE = 2721, STATE, "Difference cannot be applied in place"
 
     /// The file gives a volume another placement, or puts a drive with replicas into another pool. That copies data,
-    /// so `blockctl apply` does it only with `--move`. Nothing was changed.
+    /// so `blockctl apply` does it only with `--move`, and the API only with `allow_moves`. Nothing was changed.
     APPLY_MOVES_DATA = 2722, PRECONDITION, "Applying the file would move data"
 
     /// A cluster has at most 256 named pools. Delete one that is no longer used.

@@ -61,9 +61,9 @@ fn nonzero_blocks(offset: u64, data: &[u8]) -> Blocks {
 fn snapshot_content(cluster: &Cluster, snapshot: &str) -> Result<Blocks> {
     cluster.ctl(&format!("snapshot export {snapshot} --output {snapshot}.stream"))?;
     let bytes = std::fs::read(cluster.path(&format!("{snapshot}.stream")))?;
-    let (mut reader, mut input, mut blocks) = (snapshot_stream::Reader::new(), &bytes[..], Blocks::new());
+    let (mut reader, mut input, mut blocks) = (transfer::stream::Reader::new(), &bytes[..], Blocks::new());
     while let Some(item) = reader.next(&mut input)? {
-        if let snapshot_stream::Item::Data { offset, bytes } = item {
+        if let transfer::stream::Item::Data { offset, bytes } = item {
             blocks.extend(nonzero_blocks(offset, &bytes));
         }
     }

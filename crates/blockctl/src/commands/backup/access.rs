@@ -3,6 +3,7 @@
 use crate::commands::job::{self};
 use crate::context::Context;
 use crate::error::{Failure, Result};
+pub use admin::values::name;
 use api::v1;
 use backup::RepositoryConfig;
 use client::control::{Control, Rpc, request_id};
@@ -10,12 +11,6 @@ use repository::Repository;
 use std::path::{Path, PathBuf};
 
 const KEY_VARIABLE: &str = "BLOCKD_REPOSITORY_KEY";
-
-/// Parses the name of a repository, a policy or a hook.
-pub fn name(text: &str) -> std::result::Result<String, &'static str> {
-    let expected = "expected at most 64 letters, digits, '-', '_' or '.', not beginning with '-' or '.'";
-    backup::is_valid_name(text).then(|| text.to_owned()).ok_or(expected)
-}
 
 /// Parses bytes per second, such as `10MB/s` or `10MB`.
 pub fn rate(text: &str) -> std::result::Result<u64, String> {

@@ -2,7 +2,6 @@
 
 use super::access::{self, Choice, Source};
 use super::{Limit, with_progress};
-use crate::change::check_creatable;
 use crate::commands::job::Waiting;
 use crate::context::Context;
 use crate::error::{Failure, Result};
@@ -14,6 +13,7 @@ use proto::text::{format_date, format_size, parse_size};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use transfer::check_creatable;
 
 /// Restore a backup into a new volume, or into a file.
 ///

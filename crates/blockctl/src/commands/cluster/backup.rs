@@ -10,7 +10,6 @@
 //! The file is written under a temporary name and renamed after it is flushed, so it is never seen
 //! incomplete.
 
-use crate::change::check_creatable;
 use crate::commands::key;
 use crate::context::Context;
 use crate::error::{ErrorCode, Failure, Result, exit};
@@ -28,6 +27,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use transfer::check_creatable;
 
 const FORMAT_VERSION: u32 = 1;
 /// The number of state bytes in one gRPC message.

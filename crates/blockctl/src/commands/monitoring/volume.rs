@@ -4,21 +4,18 @@
 //! is attached, so the leader has to ask the nodes for them.
 
 use super::rates::{latency, mean_latency, per_second, throughput};
-use crate::commands::volume::{fetch, used_text};
+use crate::commands::volume::used_text;
 use crate::context::Context;
 use crate::error::Result;
 use crate::output::{Output, approximate_duration, count, details, exact_size, list, table, text_if};
 use crate::watch;
 use api::telemetry::REPORT_INTERVAL;
 use api::v1::{self, IoTotals, OperationTotals};
-use client::control::{Control, DEFAULT_TIMEOUT, Rpc};
+use client::control::{Control, Rpc};
 use proto::text::format_size;
 use schema::json;
 use serde_json::{Value, json};
-use std::time::Duration;
 
-/// The leader waits for up to eight seconds for a node that does not respond.
-const EXAMINE_TIMEOUT: Duration = Duration::from_secs(12);
 const QUANTILES: [f64; 3] = [0.5, 0.99, 0.999];
 
 /// Show a volume's IOPS, throughput and latency.
@@ -55,12 +52,11 @@ struct Report {
 
 impl Report {
     async fn fetch(control: &Control, name: &str) -> Result<Report> {
-        let volume = fetch(control, name).await?;
+        let volume = control.volume(name).await?;
         let mut nodes = Vec::new();
         if volume.guest().is_some_and(|session| session.node_up) {
             let request = v1::ExamineRequest { volume: volume.name.clone(), ..Default::default() };
-            let control = control.with_timeout(DEFAULT_TIMEOUT).with_attempt_timeout(EXAMINE_TIMEOUT);
-            nodes = control.call(request, Rpc::examine).await?.nodes;
+            nodes = control.examine(request).await?;
         }
         let sample = control.call(v1::SampleRequest {}, Rpc::sample).await?;
         let is_reporting =

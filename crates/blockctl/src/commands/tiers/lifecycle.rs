@@ -1,6 +1,7 @@
 //! `blockctl lifecycle`. See `docs/guides/lifecycle.md`.
 
 use crate::commands::job::{self, Waiting};
+use admin::values::{parse_age, parse_selector};
 use api::v1;
 use client::control::{Control, Rpc, request_id};
 
@@ -10,7 +11,6 @@ use crate::error::{Failure, Result};
 use crate::output::{Output, ago, approximate_duration, list, table};
 use crate::values;
 use backup::tiers::{Action, LIFECYCLE_EVENTS, Rule, Tier};
-use client::selector::Selector;
 use proto::text::{format_size, parse_size};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -126,20 +126,6 @@ pub struct Set {
     /// Do not apply the rule until `lifecycle rule enable`.
     #[arg(long)]
     disabled: bool,
-}
-
-/// Checks the syntax of a selector.
-pub fn parse_selector(text: &str) -> std::result::Result<String, String> {
-    text.parse::<Selector>().map(|_| text.to_owned()).map_err(|error| error.to_string())
-}
-
-/// Parses an age. Unlike other durations it needs a unit, because `90` is more likely days than seconds.
-pub fn parse_age(text: &str) -> std::result::Result<Duration, String> {
-    if text.parse::<u64>().is_ok() {
-        Err("an age needs a unit, as in 90d".into())
-    } else {
-        values::duration(text)
-    }
 }
 
 impl Set {

@@ -7,6 +7,7 @@ use crate::commands::job::{self, Waiting};
 use crate::context::Context;
 use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, table, text_if};
+use admin::values::parse_price;
 use api::v1;
 use backup::tiers::Tier;
 use client::control::{Control, Rpc, request_id};
@@ -111,12 +112,6 @@ pub struct Set {
     /// Price of one GB for one month, in any currency.
     #[arg(long, value_name = "PRICE", value_parser = parse_price)]
     cost_per_gb: Option<f64>,
-}
-
-/// Parses a price such as `0.03` or `$0.03`.
-pub fn parse_price(text: &str) -> std::result::Result<f64, &'static str> {
-    let price = text.trim_start_matches('$').parse().ok();
-    price.filter(|price: &f64| price.is_finite() && *price >= 0.0).ok_or("expected a price such as 0.03")
 }
 
 impl Set {

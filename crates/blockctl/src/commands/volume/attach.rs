@@ -1,8 +1,8 @@
 //! `blockctl volume attach` and `detach`, which manage the vhost-user-blk sockets of this host.
 
-use crate::admin::{self, LocalNode};
 use crate::context::Context;
 use crate::error::Result;
+use crate::local::{self, LocalNode};
 use crate::output::{Output, table, text_if};
 use api::v1::blockd_devices_client::BlockdDevicesClient;
 use api::{dry_run, v1};
@@ -47,7 +47,7 @@ impl Attach {
                 &blockd
                     .list_vhost_user(v1::ListVhostUserRequest {})
                     .await
-                    .map_err(admin::failure)?
+                    .map_err(local::failure)?
                     .into_inner()
                     .exports,
             ));
@@ -61,7 +61,7 @@ impl Attach {
         let response =
             blockd.attach_vhost_user(dry_run::request(request, context.dry_run.then_some(0))).await;
         Ok(dry_run::outcome(response)
-            .map_err(admin::failure)?
+            .map_err(local::failure)?
             .get_ref()
             .as_ref()
             .map_or_else(|| Output::dry_run(&action), format_usage))
@@ -161,7 +161,7 @@ impl Detach {
             dry_run::request(v1::DetachVhostUserRequest { volume, force }, context.dry_run.then_some(0));
         let response =
             BlockdDevicesClient::new(node.connect(context).await?).detach_vhost_user(request).await;
-        Ok(match dry_run::outcome(response).map_err(admin::failure)?.into_inner() {
+        Ok(match dry_run::outcome(response).map_err(local::failure)?.into_inner() {
             Some(_) => Output::message("volume.detach/1", format!("Removed {object}")),
             None => Output::dry_run(&format!("remove {object}")),
         })

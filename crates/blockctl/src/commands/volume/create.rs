@@ -1,6 +1,5 @@
 //! `blockctl volume create`, `clone` and `rollback`. Each creates a new set of replicas and waits for them.
 
-use super::show::fetch;
 use super::wait::wait_until_ready;
 use crate::commands::key::export_reminder;
 use crate::commands::snapshot::SEAL_TIMEOUT;
@@ -128,7 +127,7 @@ impl Create {
         if !options.no_wait {
             wait_until_ready(change.control(), &name).await?;
         }
-        let volume = fetch(change.control(), &name).await?;
+        let volume = change.control().volume(&name).await?;
         let v1::Volume { copies, copies_will_rise, .. } = volume;
         let json = json!({
             "name": name, "id": id, "size_bytes": size, "copies": copies, "ready": !options.no_wait,
@@ -198,7 +197,7 @@ impl CloneVolume {
         if !options.no_wait {
             wait_until_ready(change.control(), &name).await?;
         }
-        let clone = fetch(change.control(), &name).await?;
+        let clone = change.control().volume(&name).await?;
         let json = json!({"name": name, "id": id, "source": source_name, "encrypted": !clone.key.is_empty()});
         let flatten = format!(
             "\nThe data that it inherits is not encrypted until you run: blockctl volume flatten {name}"
@@ -239,7 +238,7 @@ impl Rollback {
             false => context.change(&action)?,
         }
         .with_timeout(SEAL_TIMEOUT);
-        let name = Some(snapshot.to_api());
+        let name = Some(snapshot.clone());
         let request = v1::RollbackVolumeRequest { name, no_safety_snapshot, request_id: request_id() };
         if change.send(request, Rpc::rollback_volume).await?.is_none() {
             return Ok(change.preview());

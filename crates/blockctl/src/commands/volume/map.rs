@@ -1,10 +1,10 @@
 //! `blockctl volume map` and `unmap`, and the part of `volume resize` that concerns mapped devices.
 
-use crate::admin::{self, LocalNode};
-use crate::commands::runtime;
 use crate::context::Context;
 use crate::error::{ErrorCode, Failure, Result};
+use crate::local::{self, LocalNode};
 use crate::output::{Output, exact_size, table, text_if};
+use crate::runtime::runtime;
 use api::v1::{self, ErrorDetail};
 use client::control::Rpc;
 use kernel_devices::{Error, Mapping, Method, Options, Problem, Status};
@@ -70,7 +70,7 @@ impl Map {
         let mapping = Mapping::new(&socket, name).map_err(failed)?;
         if mapping.status().map_err(failed)?.is_none() {
             // The mapper would wait for blockd, but a user should learn at once that it is not running.
-            runtime()?.block_on(admin::connect_socket(&socket))?;
+            runtime()?.block_on(local::connect_socket(&socket))?;
         }
         if let Some(preview) = context.preview(&format!("map {name}")) {
             return Ok(preview);
@@ -112,8 +112,7 @@ fn look_up(context: &Context, name: &str) -> Option<String> {
     let control = context.control().ok()?.with_timeout(LOOKUP_TIMEOUT);
     runtime().ok()?.block_on(async {
         let Some((volume, snapshot)) = name.split_once('@') else {
-            let request = v1::ShowVolumeRequest { name: name.into(), ..Default::default() };
-            return Some(control.call(request, Rpc::show_volume).await.ok()?.volume?.id.to_string());
+            return Some(control.volume(name).await.ok()?.id.to_string());
         };
         let name = Some(v1::SnapshotName { volume: volume.into(), snapshot: snapshot.into() });
         let found = control.call(v1::ShowSnapshotRequest { name }, Rpc::show_snapshot).await.ok()?;
@@ -253,7 +252,7 @@ impl LocalDevices {
         let sockets = match context.dev_cluster()? {
             Some(cluster) => (1..=cluster.info()?.nodes).map(|node| cluster.admin_socket(node)).collect(),
             // A cluster that is reached over the network need not be this host's.
-            None => Vec::from_iter(context.local_socket().is_ok().then(|| admin::DEFAULT_SOCKET.into())),
+            None => Vec::from_iter(context.local_socket().is_ok().then(|| local::DEFAULT_SOCKET.into())),
         };
         let with_status = |socket: &PathBuf| {
             let mapping = Mapping::new(socket, volume).ok()?;

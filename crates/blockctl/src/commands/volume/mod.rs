@@ -17,13 +17,13 @@ mod verify;
 mod wait;
 
 pub use create::ConfigOptions;
-pub use show::{fetch, used_text};
+pub use show::used_text;
 pub use wait::{wait_for, wait_until_ready};
 
-use super::block_on;
 use crate::context::Context;
 use crate::error::Result;
-use crate::output::{Output, count, text_if};
+use crate::output::Output;
+use crate::runtime::block_on;
 use api::v1;
 use client::control::{Rpc, request_id};
 
@@ -220,15 +220,10 @@ fn parse_limit(text: &str) -> std::result::Result<Limit, &'static str> {
     if text == "none" { Ok(None) } else { text.parse().map(Some).map_err(|_| "expected a number or none") }
 }
 
-/// Formats a quota as `5 snapshots` or `5 manual snapshots`.
-fn quota_text(limit: u32, manual_only: bool) -> String {
-    count(limit, &format!("{}snapshot", text_if(manual_only, "manual ")))
-}
-
 impl Quota {
     async fn run(self, context: &Context) -> Result<Output> {
         let Quota { volume, snapshots, manual_only } = self;
-        let limit = snapshots.map_or_else(|| "none".into(), |limit| quota_text(limit, manual_only));
+        let limit = snapshots.map_or_else(|| "none".into(), |limit| show::quota_text(limit, manual_only));
         let outcome = format!("the quota of volume {volume} to {limit}");
         let change = context.change(&format!("set {outcome}"))?;
         let request = v1::SetQuotaRequest { name: volume, snapshots, manual_only, request_id: request_id() };

@@ -5,7 +5,7 @@
 
 use super::show::fault_text;
 use super::verify::Verify;
-use super::{fetch, wait_until_ready};
+use super::wait_until_ready;
 use crate::change::Change;
 use crate::commands::job::{self};
 use crate::commands::snapshot::{SEAL_TIMEOUT, time_suffix};
@@ -177,7 +177,7 @@ fn cannot(name: &str, cause: impl AsRef<str>, fix: impl Into<String>) -> Failure
 impl Recover {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let (control, name) = (context.control()?, &self.volume);
-        let volume = match fetch(&control, name).await {
+        let volume = match control.volume(name).await.map_err(Failure::from) {
             Err(error) if error.exit == exit::NOT_FOUND => None,
             volume => Some(volume?),
         };
@@ -288,13 +288,13 @@ fn parse_snapshot(name: &str) -> SnapshotName {
 async fn roll_back(change: &Change, snapshot: &str) -> Result<String> {
     let snapshot = parse_snapshot(snapshot);
     let request = v1::RollbackVolumeRequest {
-        name: Some(snapshot.to_api()),
+        name: Some(snapshot.clone()),
         no_safety_snapshot: false,
         request_id: request_id(),
     };
     change.send(request, Rpc::rollback_volume).await?;
     wait_until_ready(change.control(), &snapshot.volume).await?;
-    let snapshots = fetch(change.control(), &snapshot.volume).await?.snapshots;
+    let snapshots = change.control().volume(&snapshot.volume).await?.snapshots;
     let safety = snapshots.iter().rfind(|name| name.starts_with("before-rollback-"));
     Ok(SnapshotName::new(&snapshot.volume, safety.map_or("", String::as_str)).to_string())
 }
@@ -317,7 +317,7 @@ async fn safety_snapshot(change: &Change, volume: &v1::Volume, suffix: &str) -> 
     if is_unreadable(volume) {
         return Some("No safety snapshot was taken, because the volume is not readable".into());
     }
-    let names = vec![SnapshotName::new(&volume.name, &format!("before-recovery-{suffix}")).to_api()];
+    let names = vec![SnapshotName::new(&volume.name, &format!("before-recovery-{suffix}"))];
     let request = v1::CreateSnapshotsRequest { names, request_id: request_id(), ..Default::default() };
     let error = change.send(request, Rpc::create_snapshots).await.err()?;
     Some(format!("No safety snapshot was taken: {}", error.message))
@@ -359,7 +359,7 @@ async fn swap(change: &Change, volume: &v1::Volume, restored: &str, old: &str) -
             format!("the backup is in volume {restored}; give it its name with `blockctl volume rename`");
         change.send(request, Rpc::rename_volume).await.map_err(|error| error.fix(fix))?;
     }
-    let (mut notes, attached) = (Vec::new(), fetch(change.control(), name).await?.policies);
+    let (mut notes, attached) = (Vec::new(), change.control().volume(name).await?.policies);
     for policy in volume.policies.iter().filter(|policy| !attached.contains(policy)) {
         let request = v1::AttachPolicyRequest {
             name: policy.clone(),

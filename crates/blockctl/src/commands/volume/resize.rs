@@ -1,13 +1,14 @@
 //! `blockctl volume resize` and `flatten`. Shrinking and flattening run as jobs, while growing is immediate.
 
 use super::map::LocalDevices;
-use super::wait::{READY_TIMEOUT, wait_until_ready};
+use super::wait::wait_until_ready;
 use crate::commands::job;
 use crate::context::Context;
 use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, exact_size};
 use crate::values;
 use api::v1;
+use client::READY_TIMEOUT;
 use client::control::{Control, Rpc, request_id};
 use proto::text::{ParseError, parse_size};
 use serde_json::json;
@@ -108,7 +109,7 @@ impl Resize {
             return job.finish(control, "volume.resize/2", &shrink).await;
         }
         wait_until_ready(control, &volume).await?;
-        let size = super::fetch(control, &volume).await?.size;
+        let size = control.volume(&volume).await?.size;
         devices.wait_for_size(size)?;
         let mut message = format!("Resized volume {volume} to {}", exact_size(size));
         if reconnect {

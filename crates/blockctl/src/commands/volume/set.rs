@@ -1,7 +1,6 @@
 //! `blockctl volume get`, `set` and `label`. metad parses the values of the properties.
 
 use super::select::{Selection, describe};
-use super::show::fetch;
 use crate::context::Context;
 use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, count, table};
@@ -132,7 +131,7 @@ impl Set {
         let (request, (object, confirmation)) = (set_request(words)?, describe(&names));
         let mut before = Vec::new();
         for name in &names {
-            before.push(fetch(&control, name).await?);
+            before.push(control.volume(name).await?);
         }
         let lowers = |old: &v1::Volume| {
             request.copies.is_some_and(|n| n < old.copies)
@@ -148,7 +147,7 @@ impl Set {
         match &before[..] {
             _ if context.dry_run => Ok(change.preview()),
             [before] if !self.targets.selection.is_given() => {
-                Ok(report(before, &fetch(&control, &before.name).await?, &request, &outcome))
+                Ok(report(before, &control.volume(&before.name).await?, &request, &outcome))
             }
             _ => Ok(Output::new("volume.set.many/1", json!({"names": names}), format!("Set {outcome}"))),
         }

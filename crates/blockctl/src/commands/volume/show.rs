@@ -2,13 +2,11 @@
 
 use super::grant::grant_text;
 use super::select::Selection;
-use super::{quota_text, trash};
+use super::trash;
 use crate::commands::pool;
 use crate::context::Context;
 use crate::error::{Result, exit};
-use crate::output::{
-    Output, approximate_duration, count, details, drive_id, exact_size, lasting, list, table, text_if,
-};
+use crate::output::{Output, count, details, drive_id, exact_size, lasting, list, table, text_if};
 use api::v1;
 use client::control::{Control, ControlError, Rpc};
 use proto::text::{format_date, format_size};
@@ -129,12 +127,6 @@ impl NodeNames {
     }
 }
 
-/// Fetches a volume's description without its chunks.
-pub async fn fetch(control: &Control, name: &str) -> Result<v1::Volume> {
-    let request = v1::ShowVolumeRequest { name: name.into(), first_chunk: 0, chunk_limit: 0 };
-    Ok(control.call(request, Rpc::show_volume).await?.volume.unwrap_or_default())
-}
-
 /// Describes the space that a volume occupies. The result is empty if no node has reported it.
 pub fn used_text(used: Option<u64>) -> String {
     used.map(|bytes| format!("{} per replica, including snapshots", format_size(bytes))).unwrap_or_default()
@@ -153,21 +145,8 @@ fn migration_text(migration: &v1::Migration) -> String {
     format!("to {node}{}, permitted until {until}", text_if(migration.force, " by force"))
 }
 
-/// Describes the resync of the volume's current session, if there is or was one.
-pub fn resync_text(volume: &v1::Volume) -> Option<String> {
-    let resync = volume.resync.filter(|resync| resync.left_bytes > 0 || resync.moved_bytes > 0)?;
-    let [remaining, copied, rate] = [resync.left_bytes, resync.moved_bytes, resync.rate].map(format_size);
-    let eta = resync.seconds_left().map(|seconds| format!(", {} left", approximate_duration(seconds)));
-    Some(format!("{remaining} remaining, {copied} copied, {rate}/s{}", eta.unwrap_or_default()))
-}
-
-/// Describes the replicas on one drive that are not in sync, or the reason why a volume is frozen. In the
-/// second case, the fault has no chunks and may have no drive.
 pub fn fault_text(fault: &v1::Fault) -> String {
-    let chunks = text_if(fault.chunks > 0, format!("{} on ", count(fault.chunks, "chunk")));
-    let location = format!("{chunks}{} drive {}: ", fault.node_name, drive_id(fault.drive));
-    let (location, since) = (text_if(fault.drive != 0, location), lasting(fault.since_ms));
-    format!("{location}{}{since}; {}", fault.reason, fault.action)
+    fault.describe(&lasting(fault.since_ms))
 }
 
 /// Describes the number of copies, and the rules for writes that are in force.
@@ -234,7 +213,7 @@ fn to_text(volume: &v1::Volume) -> String {
             "I/O blocked",
             text_if(!blocked.is_empty(), format!("{blocked} (see docs/guides/troubleshooting.md)")),
         ),
-        ("Resync", resync_text(volume).unwrap_or_default()),
+        ("Resync", volume.resync_text().unwrap_or_default()),
         ("Placement", placement.collect::<Vec<_>>().join("\n")),
         ("Bad blocks", text_if(volume.bad_blocks > 0, format!("{} awaiting repair", volume.bad_blocks))),
         ("Parent", volume.parent.clone()),
@@ -251,6 +230,11 @@ fn to_text(volume: &v1::Volume) -> String {
             list(&volume.snapshots[older..]) + &text_if(older > 0, format!(" (and {older} older)")),
         ),
     ])
+}
+
+/// Formats a quota as `5 snapshots` or `5 manual snapshots`.
+pub fn quota_text(limit: u32, manual_only: bool) -> String {
+    count(limit, &format!("{}snapshot", text_if(manual_only, "manual ")))
 }
 
 #[cfg(test)]

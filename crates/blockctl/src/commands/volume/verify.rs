@@ -111,7 +111,7 @@ impl Verify {
         let (mut progress, began) = (Progress::new(), Instant::now());
         let status = "repairing the faulty replicas";
         loop {
-            let volume = super::fetch(control, &self.volume).await?;
+            let volume = control.volume(&self.volume).await?;
             let stale = volume.faults.iter().any(|fault| faulty.iter().any(|f| f.drive == fault.drive));
             if !stale && (volume.bad_blocks == 0 || began.elapsed() > BLOCK_REPAIR_TIMEOUT) {
                 return Ok(());

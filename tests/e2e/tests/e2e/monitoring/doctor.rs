@@ -96,7 +96,7 @@ fn check_volume_path(cluster: &Cluster) -> Result<()> {
             "{report:#}"
         );
         let stages = report.strings("volume/latency/stages", "stage")?;
-        ensure!(stages == ["event loop", "network", "drive", "queueing"], "{report:#}");
+        ensure!(stages == ["event-loop", "network", "drive", "queueing"], "{report:#}");
         Ok(())
     })?;
     guest.stop().map(drop)

@@ -6,6 +6,7 @@ mod browser;
 mod doctor;
 pub mod http;
 mod node;
+mod operations;
 mod prometheus;
 mod rules;
 mod terminal;

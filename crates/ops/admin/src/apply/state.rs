@@ -1,0 +1,138 @@
+//! The part of the cluster's state that a configuration file describes.
+
+use super::file::File;
+use crate::Result;
+use api::v1;
+use backup::cache::Settings;
+use backup::tiers::{Rule, Tier};
+use client::control::{Control, Rpc};
+use proto::error::Failure;
+use proto::exit;
+use std::collections::{BTreeMap, BTreeSet};
+use tenancy::properties::{Owner, Property};
+
+pub const DEFAULT_POOL: &str = "default";
+/// Returns the keys of the properties that a volume inherits continuously, unless it has a value of its own.
+pub fn inherited() -> impl Iterator<Item = &'static str> {
+    Property::of(Owner::Volume).filter(|property| !property.is_initial()).map(Property::key)
+}
+
+/// The keys and values of a class or project.
+pub type Values = BTreeMap<String, String>;
+
+#[derive(Clone, Debug, Default)]
+pub struct State {
+    /// Includes the default pool.
+    pub pools: BTreeSet<String>,
+    pub drives: Vec<v1::Drive>,
+    pub policies: BTreeMap<String, v1::Policy>,
+    pub classes: BTreeMap<String, Values>,
+    /// The preset classes that have not been changed.
+    pub presets: BTreeSet<String>,
+    pub projects: BTreeMap<String, Values>,
+    pub volumes: BTreeMap<String, VolumeState>,
+    pub repositories: BTreeSet<String>,
+    pub tiers: BTreeMap<Tier, v1::Tier>,
+    pub rules: BTreeMap<String, Rule>,
+    pub cache: Settings,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct VolumeState {
+    pub info: v1::Volume,
+    pub properties: Vec<v1::PropertyValue>,
+}
+
+impl VolumeState {
+    fn property(&self, key: &str) -> Option<&v1::PropertyValue> {
+        self.properties.iter().find(|property| property.key == key)
+    }
+
+    /// Returns the effective value of a property.
+    pub fn value(&self, key: &str) -> &str {
+        self.property(key).map_or("none", |property| &property.value)
+    }
+
+    /// Returns the value if the volume sets the property itself.
+    pub fn own(&self, key: &str) -> Option<&str> {
+        self.property(key).filter(|property| property.source == "local").map(|property| &*property.value)
+    }
+}
+
+/// Returns the name of the drive's pool.
+pub fn pool_of(drive: &v1::Drive) -> &str {
+    if drive.pool.is_empty() { DEFAULT_POOL } else { &drive.pool }
+}
+
+/// Returns `NODE:PATH`, which stays the same when the cluster is set up again.
+pub fn location_of(drive: &v1::Drive) -> String {
+    format!("{}:{}", drive.node_name, drive.path)
+}
+
+fn by_name(definitions: Vec<v1::Definition>) -> BTreeMap<String, Values> {
+    let values = |properties: Vec<v1::Setting>| {
+        properties.into_iter().map(|property| (property.key, property.value)).collect()
+    };
+    definitions.into_iter().map(|definition| (definition.name, values(definition.properties))).collect()
+}
+
+impl State {
+    /// Fetches the state that `file` is compared with, or all of it. A role in one project cannot list the drives,
+    /// so in the second case they are then left out.
+    pub async fn fetch(control: &Control, file: Option<&File>) -> Result<State> {
+        let all = v1::ListDefinitionsRequest {};
+        let classes = control.call(all, Rpc::list_classes).await?.definitions;
+        let pools = control.call(v1::ListPoolsRequest {}, Rpc::list_pools).await?.pools;
+        let policies = control.call(v1::ListPoliciesRequest::default(), Rpc::list_policies).await?.policies;
+        let mut state = State {
+            pools: pools.into_iter().map(|pool| pool.name).collect(),
+            policies: policies.into_iter().map(|policy| (policy.name.clone(), policy)).collect(),
+            presets: classes.iter().filter(|class| class.preset).map(|class| class.name.clone()).collect(),
+            classes: by_name(classes),
+            projects: by_name(control.call(all, Rpc::list_projects).await?.definitions),
+            ..State::default()
+        };
+        if file.is_none_or(|file| !file.pools.is_empty()) {
+            match control.call(v1::ListDrivesRequest {}, Rpc::list_drives).await.map_err(Failure::from) {
+                Err(error) if file.is_none() && error.exit == exit::PERMISSION => state.pools.clear(),
+                result => state.drives = result?.drives,
+            }
+        }
+        if file.is_none_or(|file| file.storage.is_some() || file.cache.is_some() || file.lifecycle.is_some())
+        {
+            match fetch_sections(control, &mut state).await {
+                Err(error) if file.is_none() && error.exit == exit::PERMISSION => {}
+                result => result?,
+            }
+        }
+        let volumes = control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
+        for v1::VolumeSummary { name, retired_name, .. } in volumes {
+            if !file.map_or(retired_name.is_empty(), |file| file.volumes.contains_key(name.as_str())) {
+                continue;
+            }
+            match fetch_volume(control, &name).await {
+                // The volume was deleted after the listing.
+                Err(error) if error.exit == exit::NOT_FOUND => {}
+                result => drop(state.volumes.insert(name, result?)),
+            }
+        }
+        Ok(state)
+    }
+}
+
+async fn fetch_sections(control: &Control, state: &mut State) -> Result<()> {
+    let repositories = control.call(v1::ListRequest {}, Rpc::list_repositories).await?.repositories;
+    state.repositories = repositories.into_iter().map(|repository| repository.name).collect();
+    let tiers = control.call(v1::ListRequest {}, Rpc::list_tiers).await?.tiers;
+    state.tiers = tiers.into_iter().filter_map(|tier| Some((Tier::from_api(tier.tier())?, tier))).collect();
+    let rules = control.call(v1::ListRequest {}, Rpc::list_lifecycle_rules).await?.rules;
+    state.rules = rules.iter().filter_map(|rule| Some((rule.name.clone(), Rule::from_api(rule)?))).collect();
+    state.cache = Settings::from_api(control.call(v1::ListRequest {}, Rpc::show_cache).await?);
+    Ok(())
+}
+
+async fn fetch_volume(control: &Control, name: &str) -> Result<VolumeState> {
+    let request = v1::GetPropertiesRequest { name: name.into() };
+    let properties = control.call(request, Rpc::get_properties).await?.properties;
+    Ok(VolumeState { info: control.volume(name).await?, properties })
+}

@@ -1,0 +1,197 @@
+//! Collects the evidence. Requests run concurrently, and each has a timeout, so a daemon that hangs costs seconds.
+
+use super::evidence::{Evidence, Metad};
+use crate::Result;
+use api::error::root_cause;
+use api::v1::{self, ClusterSample};
+use client::control::{Control, ControlError, Rpc, connect};
+use pki::{Subject, Tls};
+use platform::wall_ms;
+use proto::error::{ErrorCode, Failure};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+/// How long to wait for a leader. It covers one metad that hangs, and an election.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long to wait for a daemon's description of itself.
+pub const DAEMON_TIMEOUT: Duration = Duration::from_secs(3);
+/// The number of a clone's ancestors that count as part of its path.
+const PARENTS_MAX: usize = 16;
+
+/// Asks the leader through `control` and each metad through `survey`, and adds their responses to `evidence`.
+///
+/// # Errors
+///
+/// Fails if the caller lacks permission or the volume does not exist. A broken cluster is not an error.
+pub async fn gather(control: &Control, mut survey: Survey, evidence: &mut Evidence) -> Result<()> {
+    let control = &control.with_timeout(LEADER_TIMEOUT);
+    evidence.own_certificate = control.tls().map(Tls::credential).and_then(|credential| {
+        let Subject::User(name) = &credential.identity().subject else { return None };
+        Some((name.clone(), credential.certificate().expires_ms()))
+    });
+    let logs = survey.logs;
+    let (first, ()) = tokio::join!(sample(control), survey.ask_members());
+    match first {
+        Ok(sample) => {
+            // Only the leader knows the standbys.
+            let enrolled = sample.status.iter().flat_map(|status| &status.metads);
+            let enrolled = enrolled.map(|metad| (metad.id, metad.address.clone())).collect();
+            evidence.sample = sample;
+            tokio::join!(ask_leader(control, logs, evidence), survey.ask_others(enrolled)).0?;
+        }
+        Err(error @ ControlError::Refused(_)) => return Err(error.into()),
+        Err(error) => evidence.leader_error = Some(error.into()),
+    }
+    (evidence.metads, evidence.silent_metads) = (survey.metads, survey.silent);
+    evidence.now_ms = wall_ms();
+    Ok(())
+}
+
+fn is_unknown_call(error: &ControlError) -> bool {
+    matches!(error, ControlError::Refused(detail) if detail.error_code() == ErrorCode::UNSUPPORTED_REQUEST)
+}
+
+/// Takes a sample. A leader of an older release has no such call, but provides everything except the measurements.
+async fn sample(control: &Control) -> Result<ClusterSample, ControlError> {
+    match control.call(v1::SampleRequest {}, Rpc::sample).await {
+        Err(error) if is_unknown_call(&error) => {}
+        result => return result,
+    }
+    let (status, nodes, drives) = tokio::try_join!(
+        control.call(v1::StatusRequest {}, Rpc::status),
+        control.call(v1::ListNodesRequest {}, Rpc::list_nodes),
+        control.call(v1::ListDrivesRequest {}, Rpc::list_drives),
+    )?;
+    let node = |node| v1::NodeSample { node: Some(node), ..Default::default() };
+    let drive = |drive| v1::DriveSample { drive: Some(drive), ..Default::default() };
+    Ok(ClusterSample {
+        status: Some(status),
+        nodes: nodes.nodes.into_iter().map(node).collect(),
+        drives: drives.drives.into_iter().map(drive).collect(),
+        ..ClusterSample::default()
+    })
+}
+
+async fn ask_leader(control: &Control, logs: bool, evidence: &mut Evidence) -> Result<()> {
+    let name = evidence.volume_name.clone();
+    if let Some(name) = &name {
+        evidence.volume = Some(control.volume(name).await?);
+    }
+    let request =
+        v1::ExamineRequest { links: true, drives: true, volume: name.clone().unwrap_or_default(), logs };
+    let (examination, versions, users, tokens) = tokio::join!(
+        control.examine(request),
+        control.call(v1::ListVersionsRequest {}, Rpc::list_versions),
+        control.call(v1::ListUsersRequest {}, Rpc::list_users),
+        control.call(v1::ListApiTokensRequest {}, Rpc::list_api_tokens),
+    );
+    let gaps = &mut evidence.gaps;
+    evidence.examinations = or_gap(examination, "The links and drives were not tested", gaps);
+    evidence.versions = or_gap(versions, "The versions were not compared", gaps);
+    evidence.users =
+        or_gap(users, "The users' certificates were not checked", gaps).unwrap_or_default().users;
+    evidence.tokens = or_gap(tokens, "The API tokens were not checked", gaps).unwrap_or_default().tokens;
+
+    // The state must be no older than the tests. Otherwise a node that has just died would look like a broken link.
+    if let Some(sample) = or_gap(sample(control).await, "The state was not read again after the tests", gaps)
+    {
+        evidence.sample = sample;
+    }
+    let Some(name) = name else { return Ok(()) };
+    let Ok(volume) = control.volume(&name).await else { return Ok(()) };
+    let mut parent = volume.parent.clone();
+    evidence.volume = Some(volume);
+    while let Some((name, _)) = parent.split_once('@')
+        && evidence.parents.len() < PARENTS_MAX
+        && let Ok(volume) = control.volume(name).await
+    {
+        parent.clone_from(&volume.parent);
+        evidence.parents.push(volume);
+    }
+    Ok(())
+}
+
+/// Returns the response, or else records the `consequence` of its absence.
+fn or_gap<T>(result: Result<T, ControlError>, consequence: &str, gaps: &mut Vec<String>) -> Option<T> {
+    let record = |error| {
+        let is_old = is_unknown_call(&error);
+        let reason =
+            if is_old { "the leader runs an older release".into() } else { Failure::from(error).message };
+        gaps.push(format!("{consequence}: {reason}"));
+    };
+    result.map_err(record).ok()
+}
+
+/// Asks each metad about itself, which needs no leader.
+#[derive(Default)]
+pub struct Survey {
+    endpoints: Vec<String>,
+    tls: Option<Tls>,
+    logs: bool,
+    /// A local socket that works. Without a certificate, the other metads can be reached only through one.
+    relay: Option<String>,
+    metads: BTreeMap<u64, Metad>,
+    silent: BTreeMap<String, String>,
+}
+
+impl Survey {
+    /// Starts with the metads at `endpoints`. With `logs`, all daemons also send their logs and metrics.
+    #[must_use]
+    pub fn new(endpoints: Vec<String>, tls: Option<Tls>, logs: bool) -> Survey {
+        Survey { endpoints, tls, logs, ..Survey::default() }
+    }
+
+    /// Asks the metads at `endpoints`, and then the members that they name.
+    async fn ask_members(&mut self) {
+        self.ask(self.endpoints.clone(), None).await;
+        let members = self.metads.values().flat_map(|metad| &metad.info.members);
+        self.ask_others(members.map(|member| (member.id, member.address.clone())).collect()).await;
+    }
+
+    /// Asks those of the metads with these ids and addresses that have not been asked yet.
+    async fn ask_others(&mut self, mut all: BTreeMap<u64, String>) {
+        all.retain(|id, address| !self.metads.contains_key(id) && !self.silent.contains_key(address));
+        self.ask(all.into_values().collect(), self.relay.clone()).await;
+    }
+
+    async fn ask(&mut self, addresses: Vec<String>, relay: Option<String>) {
+        let mut calls = JoinSet::new();
+        for address in addresses {
+            let (tls, relay, logs) = (self.tls.clone(), relay.clone(), self.logs);
+            calls.spawn(async move { (ask_metad(&address, relay, tls, logs).await, address) });
+        }
+        for (response, address) in calls.join_all().await {
+            match response {
+                Ok(metad) if metad.info.id == 0 => {
+                    drop(self.silent.insert(address, "belongs to no cluster".into()))
+                }
+                Ok(metad) => {
+                    self.metads.insert(metad.info.id, metad);
+                    if self.tls.is_none() {
+                        self.relay.get_or_insert(address);
+                    }
+                }
+                Err(reason) => drop(self.silent.insert(address, reason)),
+            }
+        }
+    }
+}
+
+async fn ask_metad(
+    address: &str,
+    relay: Option<String>,
+    tls: Option<Tls>,
+    with_log: bool,
+) -> Result<Metad, String> {
+    let mut rpc =
+        connect(relay.as_deref().unwrap_or(address), tls.as_ref()).map_err(|error| error.to_string())?;
+    let request = v1::MetadRequest { relay_to: relay.map(|_| address.into()).unwrap_or_default(), with_log };
+    let sent_ms = wall_ms();
+    let response = timeout(DAEMON_TIMEOUT, rpc.metad(request)).await.map_err(|_| "no response")?;
+    let info = response.map_err(|status| root_cause(&status))?.into_inner();
+    let round_trip_ms = wall_ms().saturating_sub(sent_ms);
+    let offset_ms = info.wall_ms.wrapping_sub(sent_ms + round_trip_ms / 2).cast_signed();
+    Ok(Metad { clock_offset_ms: (info.wall_ms != 0).then_some(offset_ms), round_trip_ms, info })
+}

@@ -1,0 +1,16 @@
+//! Examines the cluster or one volume, and names the root cause of its problems.
+//!
+//! [`gather()`] does all the I/O, and fills an [`Evidence`] with whatever responds. The rules behind [`diagnose`] are
+//! pure functions of the evidence. They add findings to a report, which chooses the verdict.
+
+mod evidence;
+mod gather;
+mod redact;
+mod report;
+mod rules;
+
+pub use evidence::{Evidence, Metad};
+pub use gather::{DAEMON_TIMEOUT, Survey, gather};
+pub use redact::redact;
+pub use report::milliseconds;
+pub use rules::diagnose;

@@ -1,0 +1,135 @@
+//! The expiry of the certificates of daemons and users, and of API tokens.
+
+use super::nodes::show_log;
+use crate::doctor::evidence::Evidence;
+use crate::doctor::report::{Area, Finding, Grade, Rank, Report, Scope};
+use proto::health_codes;
+use proto::text::{approximate_duration, count, format_date, list};
+
+/// How long before its expiry a credential causes a warning.
+const LEAD_MS: u64 = 30 * 86_400_000;
+
+pub fn check(evidence: &Evidence, report: &mut Report) {
+    let nodes = evidence.sample.nodes.iter().map(|node| node.certificate_expires_ms);
+    let metads = evidence.metads.values().map(|metad| metad.info.certificate_expires_ms);
+    let daemons: Vec<u64> = nodes.chain(metads).filter(|expires_ms| *expires_ms != 0).collect();
+    check_daemons(evidence, report, daemons.iter().copied().max().unwrap_or(0));
+    check_users(evidence, report);
+    check_tokens(evidence, report);
+
+    let users = evidence.users.iter().map(|user| user.expires_ms);
+    let tokens = evidence.tokens.iter().filter_map(|token| token.expires_ms);
+    if let Some(first) = daemons.iter().copied().chain(users).chain(tokens).min() {
+        let kinds =
+            [(daemons.len(), "daemon"), (evidence.users.len(), "user"), (evidence.tokens.len(), "token")];
+        let kinds =
+            Vec::from_iter(kinds.iter().filter(|(number, _)| *number > 0).map(|(n, noun)| count(n, noun)));
+        report
+            .areas
+            .insert(Area::Certificates, format!("{}; the first {}", list(&kinds), when(evidence, first)));
+    }
+}
+
+/// Describes an expiry as `expires in 3d 2h` or `expired 5m ago`.
+fn when(evidence: &Evidence, expires_ms: u64) -> String {
+    let distance = approximate_duration(expires_ms.abs_diff(evidence.now_ms) / 1000);
+    if expires_ms > evidence.now_ms {
+        format!("expires in {distance}")
+    } else {
+        format!("expired {distance} ago")
+    }
+}
+
+/// Returns a finding if `subject` expires within `lead_ms`.
+fn expiring(evidence: &Evidence, subject: &str, expires_ms: u64, lead_ms: u64) -> Option<Finding> {
+    let summary = format!("{subject} {}", when(evidence, expires_ms));
+    (expires_ms != 0 && expires_ms <= evidence.now_ms.saturating_add(lead_ms))
+        .then(|| Finding::new(Area::Certificates, health_codes::CERTIFICATE_EXPIRING, summary))
+}
+
+/// `latest_ms` is the latest expiry of any daemon's certificate.
+fn check_daemons(evidence: &Evidence, report: &mut Report, latest_ms: u64) {
+    const CAUSE: &str =
+        "the daemon has been unable to renew it, often because its state_dir is full or read-only";
+    const REMEDY: &str =
+        "remove the obstacle that its log names, and the daemon renews the certificate within seconds";
+    report.refine(&[health_codes::CERTIFICATE_EXPIRING], |finding| {
+        let Scope::Node(node) = finding.scope else { return finding };
+        show_log(evidence, finding.cause(CAUSE).remedy(REMEDY), &evidence.node_name(node))
+    });
+    // The lifetime is configurable, and only the leader knows it. A daemon that renews has two thirds of it left.
+    let lead_ms = LEAD_MS.min(latest_ms.saturating_sub(evidence.now_ms) / 3);
+    for (id, metad) in &evidence.metads {
+        let (name, expires_ms) = (evidence.metad_name(*id), metad.info.certificate_expires_ms);
+        let subject = format!("The certificate of metad {id} at {}", metad.info.address);
+        let severity = if expires_ms <= evidence.now_ms { Grade::Error } else { Grade::Warning };
+        report.findings.extend(expiring(evidence, &subject, expires_ms, lead_ms).map(|finding| {
+            finding
+                .graded(severity)
+                .cause(CAUSE)
+                .remedy(REMEDY)
+                .next_on(name, "journalctl --unit metad --lines 50")
+        }));
+    }
+}
+
+fn check_users(evidence: &Evidence, report: &mut Report) {
+    let renew = |finding: Finding, name: &str| {
+        finding
+            .remedy(format!("issue a new one and give it to the client, or run blockctl user delete {name}"))
+            .next(format!("blockctl user create {name} --replace --output {name}"))
+    };
+    let not_renewed = |ms| {
+        format!(
+            "it was issued until {}, and users' certificates are not renewed automatically",
+            format_date(ms)
+        )
+    };
+    for user in &evidence.users {
+        let subject = format!("The certificate of user {}", user.name);
+        let outdated = || {
+            let summary = format!("{subject} is from an authority that has been or is being replaced");
+            user.outdated
+                .then(|| Finding::new(Area::Certificates, health_codes::CERTIFICATE_EXPIRING, summary))
+        };
+        let finding = expiring(evidence, &subject, user.expires_ms, LEAD_MS);
+        let finding = finding.map(|finding| finding.cause(not_renewed(user.expires_ms))).or_else(outdated);
+        report.findings.extend(finding.map(|finding| renew(finding, &user.name)));
+    }
+    let own = evidence
+        .own_certificate
+        .iter()
+        .filter(|(name, _)| evidence.users.iter().all(|user| user.name != *name));
+    for (name, expires_ms) in own {
+        let subject = format!("The certificate of user {name}, which this command uses,");
+        let Some(mut finding) = expiring(evidence, &subject, *expires_ms, LEAD_MS) else { continue };
+        finding = renew(finding.cause(not_renewed(*expires_ms)), name);
+        if *expires_ms <= evidence.now_ms {
+            finding = finding.error().about(Rank::Access, Scope::AllVolumes);
+            finding.next_host = Some("a host of the cluster".into());
+        }
+        report.findings.push(finding);
+    }
+}
+
+fn check_tokens(evidence: &Evidence, report: &mut Report) {
+    for token in &evidence.tokens {
+        let (name, Some(expires_ms)) = (&token.name, token.expires_ms) else { continue };
+        // A token that was meant to last an hour needs no warning from its first minute on.
+        let lifetime_ms = expires_ms.saturating_sub(token.created_ms);
+        let lead_ms = LEAD_MS.min(lifetime_ms / 3);
+        let hours = lifetime_ms.div_ceil(3_600_000).max(1);
+        let ttl = if hours % 24 == 0 { format!("{}d", hours / 24) } else { format!("{hours}h") };
+        report.findings.extend(expiring(evidence, &format!("API token {name}"), expires_ms, lead_ms).map(
+            |finding| {
+                finding
+                    .cause(format!(
+                        "it was created with a limited lifetime, until {}",
+                        format_date(expires_ms)
+                    ))
+                    .remedy(format!("replace it and update its clients, or run blockctl token revoke {name}"))
+                    .next(format!("blockctl token create {name} --role {} --ttl {ttl} --replace", token.role))
+            },
+        ));
+    }
+}

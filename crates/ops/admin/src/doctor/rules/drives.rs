@@ -1,0 +1,219 @@
+//! Slow drives, and capacity.
+//!
+//! No latency is wrong by itself: 200 ms is normal for a busy hard disk. A drive is slow only if drives that do at
+//! least comparable work are many times faster.
+
+use crate::doctor::evidence::Evidence;
+use crate::doctor::report::{Area, Finding, Rank, Report, Scope, milliseconds};
+use api::v1::{self, CapacitySummary, Drive, DriveSample, IoRates};
+use proto::health_codes;
+use proto::text::{count, drive_id, format_size};
+
+/// How many times slower than the median of the other drives a slow drive is.
+const SLOW_FACTOR: f64 = 10.0;
+/// A drive is never slow below these latencies. The higher one applies to few operations, as in decision 0021.
+const FLOOR_SECONDS: f64 = 0.020;
+const FLOOR_SECONDS_FEW: f64 = 0.050;
+const MANY_PER_SECOND: f64 = 8.0;
+/// A mean of fewer operations than this, about 20 in a minute, could come from one outlier.
+const RATE_MIN: f64 = 0.3;
+/// blockd measures a latency in its event loop, so a latency below this multiple of the loop's delay proves nothing.
+const EVENT_LOOP_FACTOR: f64 = 4.0;
+/// The forecast causes a warning this many days before the cluster is full.
+const FORECAST_DAYS: f64 = 14.0;
+
+pub fn check(evidence: &Evidence, report: &mut Report) {
+    if !evidence.has_leader() {
+        return;
+    }
+    for (drive, sample) in evidence.drives() {
+        if !report.findings.iter().any(|known| {
+            known.rank == Rank::Drive && known.area() == Area::Drives && known.scope == Scope::Drive(drive.id)
+        }) {
+            report.findings.extend(unresponsive(evidence, drive).or_else(|| slow(evidence, drive, sample)));
+        }
+    }
+    report.refine(&[health_codes::DRIVE_FAILING, health_codes::DRIVE_WEARING_OUT], |finding| {
+        match finding.scope {
+            Scope::Drive(id) => finding.next(format!("blockctl drive drain {}", drive_id(id))),
+            _ => finding,
+        }
+    });
+    let is_up = |drive: &Drive| matches!(drive.state(), v1::DriveState::Up | v1::DriveState::Draining);
+    let (up, all) = (evidence.drives().filter(|(drive, _)| is_up(drive)).count(), evidence.drives().count());
+    let smart = evidence.drives().filter(|(_, sample)| sample.health.is_some()).count();
+    let slowest =
+        evidence.drives().filter_map(|(drive, _)| evidence.test_read_seconds(drive)).max_by(f64::total_cmp);
+    let slowest = slowest.map(|seconds| format!("; test reads take up to {}", milliseconds(seconds)));
+    report.areas.insert(
+        Area::Drives,
+        format!("{up} of {all} up, {smart} with SMART data{}", slowest.unwrap_or_default()),
+    );
+    check_capacity(evidence, report);
+}
+
+fn name(drive: &Drive) -> String {
+    format!("Drive {} on node {}", drive_id(drive.id), drive.node_name)
+}
+
+fn with_remedy(finding: Finding, drive: &Drive) -> Finding {
+    let Drive { path, node_name, .. } = drive;
+    finding
+        .about(Rank::Drive, Scope::Drive(drive.id))
+        .remedy(format!(
+            "check the kernel log of {node_name}, and the SMART data and other users of {path}; if the \
+             device is at fault, add a replacement and drain this drive"
+        ))
+        .next(format!("blockctl drive drain {}", drive_id(drive.id)))
+}
+
+fn unresponsive(evidence: &Evidence, drive: &Drive) -> Option<Finding> {
+    let mut probes = evidence.examination(drive.node)?.drives.iter();
+    let error = &probes.find(|probe| probe.drive == drive.id && !probe.error.is_empty())?.error;
+    let finding = Finding::new(
+        Area::Drives,
+        health_codes::DRIVE_TEST_FAILED,
+        format!("{} has failed a test read", name(drive)),
+    );
+    Some(with_remedy(finding.error().cause(error), drive).next_on(&drive.node_name, "dmesg --level=err,warn"))
+}
+
+/// A mean latency in seconds, and the latency up to which it is harmless.
+type Measurement = Option<(f64, f64)>;
+
+fn measurements(
+    evidence: &Evidence,
+    drive: &Drive,
+    sample: &DriveSample,
+) -> [(&'static str, Measurement); 4] {
+    let io = sample.recent.unwrap_or_default();
+    let recent = |rate: f64, seconds| {
+        (rate >= RATE_MIN)
+            .then_some((seconds, if rate >= MANY_PER_SECOND { FLOOR_SECONDS } else { FLOOR_SECONDS_FEW }))
+    };
+    [
+        ("test reads", evidence.test_read_seconds(drive).map(|seconds| (seconds, FLOOR_SECONDS_FEW))),
+        ("recent reads", recent(io.read_iops, io.read_latency_seconds)),
+        ("recent writes", recent(io.write_iops, io.write_latency_seconds)),
+        ("recent flushes", recent(io.flush_iops, io.flush_latency_seconds)),
+    ]
+}
+
+/// Returns whether a drive with the load `other` has at least half the load `own`. Little load counts as none.
+fn is_as_busy(other: Option<IoRates>, own: Option<IoRates>) -> bool {
+    const LITTLE_BYTES_PER_SECOND: f64 = 1e6;
+    let (other, own) = (other.unwrap_or_default(), own.unwrap_or_default());
+    other.iops() * 2.0 + MANY_PER_SECOND >= own.iops()
+        && other.bytes_per_second() * 2.0 + LITTLE_BYTES_PER_SECOND >= own.bytes_per_second()
+}
+
+fn slow(evidence: &Evidence, drive: &Drive, sample: &DriveSample) -> Option<Finding> {
+    // The current load matters too, because a burst that has just begun delays the test reads.
+    let is_peer = |(other, of_other): &(&Drive, &DriveSample)| {
+        other.id != drive.id
+            && is_as_busy(of_other.recent, sample.recent)
+            && is_as_busy(of_other.io, sample.io)
+    };
+    let peers: Vec<_> =
+        evidence.drives().filter(is_peer).map(|(d, sample)| measurements(evidence, d, sample)).collect();
+    let event_loop = evidence.examination(drive.node).map_or(0.0, |node| node.event_loop_delay_seconds);
+    let compare = |(index, (what, own)): (usize, (&str, Measurement))| {
+        let (seconds, floor) = own?;
+        let mut others: Vec<f64> = peers.iter().filter_map(|peer| Some(peer[index].1?.0)).collect();
+        others.sort_by(f64::total_cmp);
+        let median = *others.get(others.len() / 2)?;
+        (seconds > floor.max(median * SLOW_FACTOR).max(event_loop * EVENT_LOOP_FACTOR)).then(|| {
+            format!(
+                "{what} take {}, against {} on {}",
+                milliseconds(seconds),
+                milliseconds(median),
+                count(others.len(), "other drive")
+            )
+        })
+    };
+    let causes: Vec<String> =
+        measurements(evidence, drive, sample).into_iter().enumerate().filter_map(compare).collect();
+    let finding = Finding::new(Area::Drives, health_codes::DRIVE_SLOW, format!("{} is slow", name(drive)));
+    (!causes.is_empty()).then(|| with_remedy(finding.cause(causes.join("; ")), drive))
+}
+
+fn percent(drive: &Drive) -> u64 {
+    drive.used.saturating_mul(100).div_ceil(drive.capacity.max(1))
+}
+
+fn check_capacity(evidence: &Evidence, report: &mut Report) {
+    report.refine(
+        &[health_codes::DRIVE_USAGE_HIGH, health_codes::DRIVE_NEARLY_FULL, health_codes::DRIVE_FULL],
+        |finding| {
+            let Scope::Drive(id) = finding.scope else { return finding };
+            evidence.drive(id).map_or(finding.clone(), |(drive, _)| explain_usage(evidence, finding, drive))
+        },
+    );
+    let Some(fullest) = evidence.drives().map(|(drive, _)| percent(drive)).max() else { return };
+    let mut summary = format!("the fullest drive is at {fullest}%");
+    if let Some(capacity) = &evidence.sample.capacity {
+        summary = format!(
+            "{} of {} free; {summary}",
+            format_size(capacity.usable_free),
+            format_size(capacity.usable)
+        );
+        summary.extend(capacity.days_until_full.map(|days| format!("; full in {days:.0} days")));
+        let findings = forecasts(capacity).map(|finding| finding.next("blockctl df"));
+        report.findings.extend(findings);
+    }
+    report.areas.insert(Area::Capacity, summary);
+}
+
+fn forecasts(capacity: &CapacitySummary) -> impl Iterator<Item = Finding> {
+    let filling = capacity.days_until_full.filter(|days| *days < FORECAST_DAYS).map(|days| {
+        let (free, growth) =
+            (format_size(capacity.usable_free), capacity.growth_per_day() / f64::from(1 << 30));
+        Finding::new(
+            Area::Capacity,
+            health_codes::CLUSTER_FILLING_UP,
+            format!("The cluster will be full in {days:.1} days"),
+        )
+        .cause(format!("the data grows by {growth:.1} GiB per day, and {free} are free"))
+        .remedy("add drives, or free space")
+    });
+    let no_rebuild = capacity.free_after_node_loss.filter(|free| *free < 0).map(|free| {
+        let summary = format!("If node {} fails, its replicas cannot all be rebuilt", capacity.critical_node);
+        Finding::new(Area::Capacity, health_codes::CLUSTER_NO_REBUILD_SPACE, summary)
+            .cause(format!("the other nodes lack space for {} of data", format_size(free.unsigned_abs())))
+            .remedy("add drives to the other nodes, or free space")
+    });
+    filling.into_iter().chain(no_rebuild)
+}
+
+/// Tells an unbalanced drive from a cluster that needs more space.
+fn explain_usage(evidence: &Evidence, finding: Finding, drive: &Drive) -> Finding {
+    const MUCH_EMPTIER_PERCENT: u64 = 15;
+    let Drive { path, node_name, .. } = drive;
+    let usage = format!("{path} holds {} of {}", format_size(drive.used), format_size(drive.capacity));
+    // Unless there are more nodes than copies, each node needs its replica, which can move only within the node.
+    let has_spare_node =
+        evidence.sample.capacity.as_ref().is_some_and(|all| all.free_after_node_loss.is_some());
+    let is_target = |other: &&Drive| {
+        other.state() == v1::DriveState::Up
+            && (has_spare_node || other.node == drive.node)
+            && percent(other) + MUCH_EMPTIER_PERCENT <= percent(drive)
+    };
+    let consequence = finding.remedy.split(':').next().unwrap_or_default().to_owned();
+    match evidence.drives().map(|(other, _)| other).filter(is_target).min_by_key(|other| percent(other)) {
+        Some(other) => finding
+            .cause(format!(
+                "{usage}, but drive {} on {} is only {}% full",
+                drive_id(other.id),
+                other.node_name,
+                percent(other)
+            ))
+            .remedy(format!("spread the replicas evenly; {consequence}"))
+            .next("blockctl cluster balance"),
+        None => finding
+            .cause(format!("{usage}, and no drive that could take its replicas is much emptier"))
+            .remedy(format!(
+                "add a drive, or free space with fstrim in guests or by deleting snapshots; {consequence}"
+            ))
+            .next_on(node_name, "blockctl drive add DEVICE"),
+    }
+}

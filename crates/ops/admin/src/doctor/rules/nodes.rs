@@ -1,0 +1,117 @@
+//! Nodes that are down, or that have not examined themselves.
+
+use crate::doctor::evidence::{Evidence, host_of, is_refused};
+use crate::doctor::report::{Area, Finding, Rank, Report, Scope};
+use api::v1::Node;
+use proto::health_codes;
+
+pub fn check(evidence: &Evidence, report: &mut Report) {
+    if !evidence.has_leader() {
+        return;
+    }
+    let up = evidence.nodes().filter(|node| node.up).count();
+    let summary = format!("{up} of {} up{}", evidence.nodes().count(), pending_shards(evidence));
+    report.areas.insert(Area::Nodes, summary);
+    report.refine(
+        &[health_codes::NODE_DOWN, health_codes::NODE_FLAPPING, health_codes::NODE_MAINTENANCE],
+        |finding| {
+            let Scope::Node(id) = finding.scope else { return finding };
+            let Some(node) = evidence.node(id) else { return finding };
+            match &*finding.code {
+                health_codes::NODE_DOWN => explain_down(evidence, finding.error(), node),
+                health_codes::NODE_FLAPPING => show_log(evidence, finding, &node.name),
+                _ => Finding { rank: if node.up { Rank::Independent } else { Rank::Node }, ..finding }
+                    .next(format!("blockctl node maintenance off {}", node.name)),
+            }
+        },
+    );
+    if evidence.examinations.is_none() {
+        return;
+    }
+    for node in evidence.nodes().filter(|node| node.up && evidence.examination(node.id).is_none()) {
+        let name = &node.name;
+        if is_older(evidence, node) {
+            report.gaps.push(format!("The links, drives and clock of node {name}: it runs another release"));
+        } else {
+            let summary = format!("Node {name} counts as up, but has not responded to the examination");
+            let finding = Finding::new(Area::Nodes, health_codes::NODE_UNRESPONSIVE, summary)
+                .about(Rank::Symptom, Scope::Node(node.id))
+                .cause("blockd has just started or lost its leader, or its host is overloaded")
+                .remedy("run the command again; if the warning stays, check the node's log and load");
+            report.findings.push(show_log(evidence, finding, name));
+        }
+    }
+}
+
+/// Returns a clause that names the nodes that would run more shards after a restart, or an empty string.
+fn pending_shards(evidence: &Evidence) -> String {
+    let pending =
+        evidence.sample.nodes.iter().filter(|one| one.shards_after_restart as usize > one.shards.len());
+    let names = Vec::from_iter(pending.filter_map(|one| Some(one.node.as_ref()?.name.as_str())));
+    if names.is_empty() {
+        return String::new();
+    }
+    format!("; a restart of blockd adds shards on {}", names.join(", "))
+}
+
+/// Returns whether the node's release may lack examinations.
+fn is_older(evidence: &Evidence, node: &Node) -> bool {
+    let (Some(own), Some(leader)) = (evidence.node_version(node), evidence.leader()) else { return false };
+    let is_reporting =
+        evidence.sample.nodes.iter().any(|one| one.reporting && one.node.as_ref() == Some(node));
+    !is_reporting && (own.version != leader.version || own.level_max < leader.level_max)
+}
+
+/// Sets the command that shows the log of a node's blockd.
+pub fn show_log(evidence: &Evidence, finding: Finding, node: &str) -> Finding {
+    if evidence.is_dev {
+        finding.next(format!("tail {node}/log"))
+    } else {
+        finding.next_on(node, "journalctl --unit blockd --lines 50")
+    }
+}
+
+/// Tells from the other nodes' attempts to connect whether the process, the host or the network has failed.
+fn explain_down(evidence: &Evidence, finding: Finding, node: &Node) -> Finding {
+    let Node { name, data_address, .. } = node;
+    let plan = finding.remedy.clone();
+    if let Some(examination) = evidence.examination(node.id) {
+        if let Some(hung) = examination.problems.iter().find(|line| line.starts_with("the event loop")) {
+            let finding = finding.cause(format!("its blockd is running, but {hung}"));
+            return show_log(
+                evidence,
+                finding.remedy("save its log and the kernel log, and restart blockd"),
+                name,
+            );
+        }
+        let finding = finding
+            .cause("its blockd is running and reaches metad, but has reached too few of the other nodes")
+            .remedy("repair its links; metad then marks it up by itself");
+        return show_log(evidence, finding, name);
+    }
+    if evidence.is_running(node) {
+        let finding = finding
+            .cause("its blockd responds to other nodes, but its heartbeats do not reach metad")
+            .remedy("repair the network from the node to the metads; its log shows whether metad refuses it");
+        return show_log(evidence, finding, name);
+    }
+    let errors: Vec<&str> = evidence.probes_to(node.id).map(|probe| &*probe.small_error).collect();
+    let is_stopped = errors.iter().any(|error| is_refused(error));
+    let (cause, remedy) = match errors.first() {
+        _ if is_stopped => (
+            format!("its blockd is not running: the host refuses connections to {data_address}"),
+            "start blockd",
+        ),
+        Some(error) => (
+            format!("nothing responds at {data_address} ({error}), so the host is off, hung or disconnected"),
+            "check the host's power and network, and that blockd runs",
+        ),
+        None => ("metad receives no heartbeat from it".into(), "start the host and its blockd"),
+    };
+    let finding = finding.cause(cause).remedy(format!("{remedy}; as for its replicas, {plan}"));
+    match (evidence.is_dev, is_stopped) {
+        (true, _) => finding.next(format!("blockctl dev start {name}")),
+        (false, true) => finding.next_on(name, "systemctl start blockd"),
+        (false, false) => finding.next(format!("ping -c 3 {}", host_of(data_address))),
+    }
+}

@@ -1,0 +1,387 @@
+//! Each test changes the evidence of a healthy cluster, and checks the verdict.
+
+use super::diagnose;
+use crate::doctor::evidence::{Evidence, Metad};
+use api::v1;
+use api::v1::*;
+use proto::ErrorCode;
+use proto::error::Failure;
+
+const NOW_MS: u64 = 1_800_000_000_000;
+const DAY_MS: u64 = 86_400_000;
+const REFUSED: &str = "Connection refused (os error 111)";
+
+/// Returns hosts `h1` to `h4` with one drive each, whose id is that of the node. The first three are voters.
+fn healthy() -> Evidence {
+    let (ids, expires_ms) = (|| 1..=4_u32, NOW_MS + 300 * DAY_MS);
+    let member = |id| MetadMember { id, address: format!("10.0.0.{id}:7400"), voter: true, matched: None };
+    let info = |id| MetadInfo {
+        id,
+        address: member(id).address,
+        members: (1..=3).map(member).collect(),
+        version: "2".into(),
+        certificate_expires_ms: expires_ms,
+        ..Default::default()
+    };
+    let node = |id| {
+        let (name, data_address) = (format!("h{id}"), format!("10.0.0.{id}:7420"));
+        let node = Some(Node { id, name, data_address, up: true, ..Default::default() });
+        NodeSample { node, reporting: true, certificate_expires_ms: expires_ms, ..Default::default() }
+    };
+    let drive = |node: u32| {
+        let (id, node_name, state) = (node.into(), format!("h{node}"), api::v1::DriveState::Up.into());
+        let drive = Drive { id, node, node_name, state, capacity: 100, used: 10, ..Default::default() };
+        DriveSample { drive: Some(drive), ..Default::default() }
+    };
+    let link = |peer| LinkProbe {
+        peer,
+        address: format!("10.0.0.{peer}:7420"),
+        mtu: 9000,
+        round_trip_seconds: Some(0.0001),
+        received_datagrams: true,
+        ..Default::default()
+    };
+    let examination = |node: u32| NodeExamination {
+        node,
+        links: ids().filter(|peer| *peer != node).map(link).collect(),
+        drives: vec![DriveProbe { drive: node.into(), read_seconds: Some(0.0002), error: String::new() }],
+        ..Default::default()
+    };
+    let enrolled = |id| EnrolledMetad { id, name: format!("h{id}"), ..Default::default() };
+    let status =
+        ClusterStatus { metad: Some(info(1)), metads: (1..=3).map(enrolled).collect(), ..Default::default() };
+    let (nodes, drives) = (ids().map(node).collect(), ids().map(drive).collect());
+    Evidence {
+        now_ms: NOW_MS,
+        metads: (1..=3)
+            .map(|id| (id, Metad { info: info(id), clock_offset_ms: Some(0), round_trip_ms: 2 }))
+            .collect(),
+        sample: ClusterSample { status: Some(status), nodes, drives, ..Default::default() },
+        examinations: Some(ids().map(examination).collect()),
+        ..Evidence::default()
+    }
+}
+
+impl Evidence {
+    fn add_check(&mut self, health: Health, code: &str, text: &str) {
+        let check =
+            HealthCheck { health: health.into(), code: code.into(), text: text.into(), ..Default::default() };
+        self.sample.status.as_mut().unwrap().checks.push(check);
+    }
+
+    fn result_of(&mut self, node: u32) -> &mut NodeExamination {
+        self.examinations.iter_mut().flatten().find(|examination| examination.node == node).unwrap()
+    }
+
+    fn link(&mut self, from: u32, to: u32) -> &mut LinkProbe {
+        self.result_of(from).links.iter_mut().find(|probe| probe.peer == to).unwrap()
+    }
+
+    fn mark_down(&mut self, node: u32) {
+        self.sample.nodes[node as usize - 1].node.as_mut().unwrap().up = false;
+        self.add_check(Health::Warn, "VOLUME_DEGRADED", "1 volume degraded");
+        self.add_check(Health::Warn, "NODE_DOWN", &format!("Node h{node} is down"));
+    }
+
+    fn kill(&mut self, node: u32, error: &str) {
+        self.mark_down(node);
+        self.examinations.as_mut().unwrap().retain(|examination| examination.node != node);
+        (1..=4)
+            .filter(|peer| *peer != node)
+            .for_each(|peer| self.link(peer, node).small_error = error.into());
+    }
+
+    fn drop_packets(&mut self, from: u32, to: u32) {
+        self.link(from, to).small_error = "timed out".into();
+        self.link(to, from).small_error = "timed out".into();
+        self.link(to, from).received_datagrams = false;
+    }
+
+    fn set_writes(&mut self, drive: usize, write_iops: f64, write_latency_seconds: f64) {
+        self.sample.drives[drive - 1].recent =
+            Some(IoRates { write_iops, write_latency_seconds, ..Default::default() });
+    }
+
+    /// Selects a volume that is attached on `h1` and has its replicas on `h1` to `h3`.
+    fn select_volume(&mut self, write_latency_ms: u64) {
+        let session = Some(Session { node: 1, kind: SessionKind::Guest.into(), ..Default::default() });
+        let shares = (1..=3)
+            .map(|node| DriveShare { node, drive: node.into(), chunks: 1, ..Default::default() })
+            .collect();
+        let (name, state) = ("web".to_owned(), api::v1::VolumeState::Healthy.into());
+        self.volume_name = Some(name.clone());
+        self.volume = Some(Volume { name, state, session, shares, chunks: 1, ..Default::default() });
+        let write = OperationTotals {
+            count: 1000,
+            latency_ns: write_latency_ms * 1_000_000_000,
+            ..Default::default()
+        };
+        self.result_of(1).volume_recent = Some(IoTotals { write: Some(write), ..Default::default() });
+    }
+
+    fn codes(&self) -> Vec<String> {
+        diagnose(self).findings.into_iter().map(|finding| finding.code).collect()
+    }
+
+    fn verdict(&self) -> Finding {
+        diagnose(self).verdict.unwrap()
+    }
+}
+
+fn next(finding: &Finding) -> (Option<&str>, &str) {
+    (finding.next_host.as_deref(), &finding.next_command)
+}
+
+#[test]
+fn a_healthy_cluster_has_no_findings() {
+    let report = diagnose(&healthy());
+    assert!(report.ok && report.not_checked.is_empty(), "{report:?}");
+    assert_eq!(Vec::from_iter(report.checks.iter().map(AreaCheck::result)), [Grade::Ok; 10]);
+}
+
+#[test]
+fn a_dead_node_is_blamed_instead_of_its_links_or_its_volumes() {
+    let mut evidence = healthy();
+    evidence.add_check(
+        Health::Err,
+        "VOLUME_STALLED",
+        "I/O of volume web on node h1 is stalled: no connection",
+    );
+    evidence.kill(2, REFUSED);
+    assert_eq!(evidence.codes(), ["NODE_DOWN", "VOLUME_STALLED", "VOLUME_DEGRADED"]);
+    assert_eq!(next(&evidence.verdict()), (Some("h2"), "systemctl start blockd"));
+    assert!(!diagnose(&evidence).ok);
+
+    let mut evidence = healthy();
+    evidence.kill(2, "timed out");
+    assert_eq!(next(&evidence.verdict()), (None, "ping -c 3 10.0.0.2"));
+    evidence.link(1, 2).small_error.clear();
+    assert!(diagnose(&evidence).findings.iter().any(|finding| finding.cause.contains("do not reach metad")));
+}
+
+#[test]
+fn a_hung_event_loop_is_the_cause_of_a_node_that_is_down() {
+    let mut evidence = healthy();
+    evidence.mark_down(2);
+    evidence.result_of(2).problems = vec!["the event loop is not responding".into()];
+    assert_eq!(evidence.verdict().cause, "its blockd is running, but the event loop is not responding");
+}
+
+#[test]
+fn a_lost_quorum_names_the_missing_metads_unless_the_own_certificate_has_expired() {
+    let leader_error = Some(Failure::new(ErrorCode::NO_LEADER, "no leader"));
+    let mut evidence =
+        Evidence { now_ms: NOW_MS, metads: healthy().metads, leader_error, ..Evidence::default() };
+    assert!(evidence.verdict().summary.contains("although 3 of 3"));
+
+    evidence.metads.retain(|id, _| *id == 1);
+    evidence.silent_metads =
+        [("10.0.0.2:7400".into(), "no response".into()), ("10.0.0.3:7400".into(), REFUSED.into())].into();
+    let verdict = evidence.verdict();
+    assert_eq!(
+        verdict.cause,
+        "metad 2 at 10.0.0.2:7400 is unreachable (no response); metad 3 at 10.0.0.3:7400 is not running"
+    );
+    assert_eq!(next(&verdict), (Some("10.0.0.3"), "systemctl start metad"));
+    assert!(
+        diagnose(&evidence).checks.iter().any(|c| c.area() == Area::Links && c.result() == Grade::Unknown)
+    );
+
+    evidence.metads.clear();
+    evidence.own_certificate = Some(("ann".into(), NOW_MS - 1));
+    assert_eq!(evidence.codes(), ["CERTIFICATE_EXPIRING", "METAD_UNREACHABLE"]);
+}
+
+#[test]
+fn the_links_of_a_host_with_a_wrong_mtu_are_one_finding() {
+    let mut evidence = healthy();
+    (1..=3).for_each(|peer| evidence.link(4, peer).mtu = 1500);
+    assert_eq!(evidence.verdict().summary, "MTU mismatch between h4 and h1, h2, h3");
+    assert!(evidence.verdict().cause.starts_with("the MTU is 9000 on h1 and 1500 on h4"));
+
+    let mut evidence = healthy();
+    evidence.add_check(Health::Err, "VOLUME_STALLED", "I/O of volume web on node h1 is stalled");
+    evidence.link(3, 2).large_error = "timed out".into();
+    assert_eq!(evidence.codes(), ["LINK_MTU_MISMATCH", "VOLUME_STALLED"]);
+    assert_eq!(next(&evidence.verdict()), (Some("h3"), "ping -c 3 -M do -s 8972 10.0.0.2"));
+    evidence.link(3, 2).address = "[fd00::2]:7420".into();
+    assert_eq!(evidence.verdict().next_command, "ping -c 3 -M do -s 8952 fd00::2");
+}
+
+#[test]
+fn a_one_way_partition_has_a_direction_and_explains_a_node_that_is_down() {
+    let mut evidence = healthy();
+    [1, 2, 4].into_iter().for_each(|peer| evidence.drop_packets(peer, 3));
+    evidence.mark_down(3);
+    assert_eq!(evidence.codes(), ["LINK_ONE_WAY", "NODE_DOWN", "VOLUME_DEGRADED"]);
+    assert!(evidence.verdict().summary.contains("packets from h1, h2, h4 do not reach h3"));
+
+    let mut evidence = healthy();
+    evidence.link(4, 2).small_error = "timed out".into();
+    assert!(evidence.verdict().summary.contains("h4 cannot connect to h2"));
+    evidence.drop_packets(2, 4);
+    evidence.drop_packets(4, 2);
+    assert_eq!(evidence.codes(), ["LINK_DOWN"]);
+}
+
+#[test]
+fn a_firewall_that_drops_only_datagrams_is_harmless() {
+    let mut evidence = healthy();
+    evidence.link(1, 2).received_datagrams = false;
+    assert!(evidence.codes().is_empty());
+}
+
+#[test]
+fn a_node_of_an_older_release_is_a_gap_and_not_a_fault() {
+    let mut evidence = healthy();
+    evidence.examinations.as_mut().unwrap().pop();
+    assert_eq!(evidence.codes(), ["NODE_UNRESPONSIVE"]);
+
+    for peer in 1..=3 {
+        *evidence.link(peer, 4) =
+            LinkProbe { peer: 4, small_error: "closed".into(), unsupported: true, ..Default::default() };
+    }
+    evidence.sample.nodes[3].reporting = false;
+    let old = DaemonVersion {
+        kind: v1::DaemonKind::Blockd.into(),
+        name: "h4".into(),
+        version: "1".into(),
+        ..Default::default()
+    };
+    evidence.versions = Some(Versions { daemons: vec![old], ..Default::default() });
+    let report = diagnose(&evidence);
+    assert!(report.ok && !report.not_checked.is_empty(), "{report:?}");
+}
+
+#[test]
+fn a_drive_is_slow_only_against_drives_with_comparable_load() {
+    let is_slow = |own: (f64, f64), others: (f64, f64), event_loop| {
+        let mut evidence = healthy();
+        (1..=4).for_each(|drive| evidence.set_writes(drive, others.0, others.1));
+        evidence.set_writes(2, own.0, own.1);
+        evidence.result_of(2).event_loop_delay_seconds = event_loop;
+        evidence.codes() == ["DRIVE_SLOW"]
+    };
+    assert!(is_slow((100.0, 0.1), (100.0, 0.001), 0.0));
+    assert!(!is_slow((100.0, 0.2), (100.0, 0.15), 0.0), "evenly slow hard disks");
+    assert!(!is_slow((150.0, 0.2), (5.0, 0.008), 0.0), "one busy hard disk");
+    assert!(!is_slow((100.0, 0.015), (100.0, 0.0001), 0.0), "below the floor");
+    assert!(!is_slow((0.1, 0.5), (100.0, 0.001), 0.0), "a single outlier");
+    assert!(!is_slow((100.0, 0.1), (100.0, 0.001), 0.05), "a host without CPU time");
+}
+
+#[test]
+fn a_slow_drive_comes_before_its_symptoms_and_an_unrelated_warning_after_them() {
+    let mut evidence = healthy();
+    evidence.users = vec![User { name: "ann".into(), expires_ms: NOW_MS + DAY_MS, ..Default::default() }];
+    evidence.add_check(Health::Err, "VOLUME_STALLED", "I/O of volume web on node h1 is stalled");
+    assert_eq!(evidence.codes(), ["VOLUME_STALLED", "CERTIFICATE_EXPIRING"]);
+    evidence.result_of(3).drives[0].read_seconds = Some(0.1);
+    assert_eq!(evidence.codes(), ["DRIVE_SLOW", "VOLUME_STALLED", "CERTIFICATE_EXPIRING"]);
+    assert_eq!(evidence.verdict().next_command, "blockctl drive drain 0000000000000003");
+    evidence.result_of(3).drives[0].error = "timed out".into();
+    assert_eq!(evidence.verdict().code, "DRIVE_TEST_FAILED");
+}
+
+#[test]
+fn a_full_drive_is_balanced_only_if_its_replicas_can_move() {
+    let mut evidence = healthy();
+    evidence.sample.drives[0].drive.as_mut().unwrap().used = 91;
+    evidence.add_check(Health::Err, "DRIVE_NEARLY_FULL", "Drive 0000000000000001 on node h1 is 91% full");
+    assert_eq!(next(&evidence.verdict()), (Some("h1"), "blockctl drive add DEVICE"));
+    let (free_after_node_loss, days_until_full) = (Some(-5), Some(3.0));
+    evidence.sample.capacity =
+        Some(CapacitySummary { free_after_node_loss, days_until_full, ..Default::default() });
+    assert_eq!(next(&evidence.verdict()), (None, "blockctl cluster balance"));
+    assert_eq!(evidence.codes(), ["DRIVE_NEARLY_FULL", "CLUSTER_FILLING_UP", "CLUSTER_NO_REBUILD_SPACE"]);
+}
+
+#[test]
+fn the_odd_clock_is_named_even_if_it_is_the_leaders() {
+    let mut evidence = healthy();
+    evidence.sample.nodes[3].clock_offset_ms = -4000;
+    assert!(evidence.codes().is_empty());
+    evidence.sample.nodes[3].clock_offset_ms = -600_000;
+    assert_eq!(evidence.verdict().summary, "The clock of h4 is 10m behind the other hosts' clocks");
+
+    evidence.metads.get_mut(&1).unwrap().clock_offset_ms = Some(600_000);
+    evidence.add_check(Health::Warn, "CLOCK_SKEW", "The clock of the metad leader is 600 s ahead");
+    assert_eq!(evidence.codes(), ["CLOCK_SKEW"]);
+    assert_eq!(
+        evidence.verdict().summary,
+        "The clock of h1 (the metad leader) is 10m ahead of the other hosts' clocks"
+    );
+
+    evidence.metads.get_mut(&2).unwrap().clock_offset_ms = Some(600_000);
+    assert!(evidence.verdict().summary.contains("no majority"));
+}
+
+#[test]
+fn short_lifetimes_of_daemons_and_tokens_are_not_expiries() {
+    let mut evidence = healthy();
+    evidence.sample.nodes.iter_mut().for_each(|node| node.certificate_expires_ms = NOW_MS + 6 * DAY_MS);
+    evidence.metads.values_mut().for_each(|metad| metad.info.certificate_expires_ms = NOW_MS + 5 * DAY_MS);
+    let expires_ms = Some(NOW_MS + DAY_MS);
+    evidence.tokens =
+        vec![ApiToken { name: "t".into(), created_ms: NOW_MS, expires_ms, role: "admin".into() }];
+    assert!(evidence.codes().is_empty());
+
+    evidence.tokens[0].created_ms -= 90 * DAY_MS;
+    assert_eq!(evidence.verdict().next_command, "blockctl token create t --role admin --ttl 91d --replace");
+    evidence.metads.get_mut(&2).unwrap().info.certificate_expires_ms = NOW_MS + DAY_MS;
+    assert_eq!(evidence.verdict().summary, "The certificate of metad 2 at 10.0.0.2:7400 expires in 1d");
+}
+
+#[test]
+fn a_nodes_own_problems_explain_known_findings_or_become_new_ones() {
+    let mut evidence = healthy();
+    evidence.add_check(Health::Warn, "DRIVE_DOWN", "Drive 0000000000000002 on node h2 has failed");
+    evidence.add_check(Health::Warn, "SOMETHING_NEW", "A check of a newer release");
+    let lines = [
+        "drive /dev/sdb (0000000000000002) is not serving: I/O error",
+        "volume db has been waiting to attach",
+    ];
+    evidence.result_of(2).problems = lines.map(String::from).into();
+    assert_eq!(evidence.codes(), ["DRIVE_DOWN", "NODE_PROBLEM", "SOMETHING_NEW"]);
+    assert_eq!(evidence.verdict().cause, lines[0]);
+}
+
+#[test]
+fn problems_off_a_volumes_path_are_not_its_verdict() {
+    let mut evidence = healthy();
+    evidence.select_volume(1);
+    evidence.kill(4, REFUSED);
+    evidence.drop_packets(2, 3);
+    evidence.add_check(Health::Err, "VOLUME_STALLED", "I/O of volume web2 on node h1 is stalled");
+    let report = diagnose(&evidence);
+    assert_eq!((report.findings.len(), report.elsewhere.len(), report.ok), (0, 4, true));
+
+    evidence.link(1, 3).large_error = "timed out".into();
+    evidence.add_check(Health::Err, "VOLUME_STALLED", "I/O of volume web@monday on node h1 is stalled");
+    assert_eq!(evidence.codes(), ["LINK_MTU_MISMATCH", "VOLUME_STALLED"]);
+    evidence.parents = vec![Volume {
+        shares: vec![DriveShare { node: 4, drive: 4, chunks: 1, ..Default::default() }],
+        ..Default::default()
+    }];
+    assert!(evidence.codes().contains(&"NODE_DOWN".into()));
+}
+
+#[test]
+fn the_largest_stage_of_a_slow_volume_is_named() {
+    let dominant = |change: fn(&mut Evidence)| {
+        let mut evidence = healthy();
+        evidence.select_volume(40);
+        change(&mut evidence);
+        assert_eq!(evidence.codes(), ["VOLUME_SLOW"]);
+        evidence.verdict().cause
+    };
+    assert_eq!(dominant(|e| e.link(1, 3).round_trip_seconds = Some(0.03)), "network (h1 to h3) takes 30 ms");
+    assert_eq!(dominant(|e| e.result_of(2).event_loop_delay_seconds = 0.03), "event-loop (h2) takes 30 ms");
+    assert_eq!(dominant(|e| e.set_writes(2, 100.0, 0.03)), "drive (0000000000000002 on h2) takes 30 ms");
+    let outlier = |e: &mut Evidence| {
+        e.set_writes(2, 100.0, 0.03);
+        e.result_of(1).event_loop_delay_seconds = 0.5;
+    };
+    assert!(dominant(outlier).starts_with("drive"));
+    assert!(dominant(|e| e.set_writes(4, 100.0, 0.03)).starts_with("queueing"));
+}

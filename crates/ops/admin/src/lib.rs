@@ -1,0 +1,14 @@
+//! The administrative operations that consist of many calls: [`doctor`] and [`apply`].
+//!
+//! Both `blockctl` and the metad leader run this code. It reaches the cluster through a [`client::control::Control`],
+//! which determines its rights. Because metad runs it for remote callers, it must not read files or the environment,
+//! and it prints nothing.
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
+
+pub mod apply;
+pub mod doctor;
+pub mod values;
+
+/// The result of an operation.
+pub type Result<T, E = proto::error::Failure> = std::result::Result<T, E>;

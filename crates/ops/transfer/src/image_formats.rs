@@ -1,0 +1,198 @@
+//! Image formats other than raw, which a private `qemu-nbd` presents as raw images.
+//!
+//! A guest controls the contents of its raw disk, and can make them look like a qcow2 image whose backing file is any
+//! file on this host. QEMU therefore always gets an explicit format, and images that refer to other files are refused
+//! unless the user allows them.
+
+use crate::Result;
+use crate::image::unreadable;
+use client::nbd_client::{Client, Error, Settings};
+use client::uri::Uri;
+use proto::error::{ErrorCode, Failure};
+use serde_json::Value;
+use std::fs::File;
+use std::io::{self, Read, Seek};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// An exit status of `qemu-img check`. The others mean leaked space, or that the format has no check.
+const CHECK_FOUND_CORRUPTION: i32 = 2;
+
+/// The format of a disk image.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[allow(missing_docs, reason = "the variants are the names of the formats")]
+pub enum Format {
+    Raw,
+    Qcow2,
+    Qed,
+    Vdi,
+    Vhd,
+    Vhdx,
+    Vmdk,
+}
+
+/// The bytes that identify a format, and their offset.
+const MAGIC: [(Format, usize, &[u8]); 7] = [
+    (Format::Qcow2, 0, b"QFI\xfb"),
+    (Format::Qed, 0, b"QED\0"),
+    (Format::Vdi, 64, b"\x7f\x10\xda\xbe"),
+    (Format::Vhd, 0, b"conectix"),
+    (Format::Vhdx, 0, b"vhdxfile"),
+    (Format::Vmdk, 0, b"KDMV"),
+    (Format::Vmdk, 0, b"# Disk DescriptorFile"),
+];
+
+impl Format {
+    /// All formats.
+    pub const ALL: [Format; 7] =
+        [Format::Raw, Format::Qcow2, Format::Qed, Format::Vdi, Format::Vhd, Format::Vhdx, Format::Vmdk];
+
+    /// Detects the format of the regular file `file`, which was opened at `path`.
+    pub fn detect(path: &Path, file: &File) -> io::Result<Format> {
+        if path.extension().is_some_and(|extension| extension == "raw") {
+            return Ok(Format::Raw);
+        }
+        let mut header = Vec::new();
+        file.take(512).read_to_end(&mut header)?;
+        let matches = |offset, magic| header.get(offset..).is_some_and(|rest: &[u8]| rest.starts_with(magic));
+        Ok(MAGIC
+            .iter()
+            .find(|(_, offset, magic)| matches(*offset, magic))
+            .map_or(Format::Raw, |found| found.0))
+    }
+
+    /// Returns the usual file extension.
+    pub fn name(self) -> &'static str {
+        match self {
+            Format::Raw => "raw",
+            Format::Qcow2 => "qcow2",
+            Format::Qed => "qed",
+            Format::Vdi => "vdi",
+            Format::Vhd => "vhd",
+            Format::Vhdx => "vhdx",
+            Format::Vmdk => "vmdk",
+        }
+    }
+
+    fn qemu_driver(self) -> &'static str {
+        if self == Format::Vhd { "vpc" } else { self.name() }
+    }
+}
+
+/// An image that QEMU can open, and that refers only to files that the user has allowed.
+pub struct Image {
+    /// Absolute, so that QEMU takes it neither for an option nor for a protocol such as `nbd:`.
+    path: PathBuf,
+    pub format: Format,
+    /// The size of the virtual disk in bytes.
+    pub size: u64,
+}
+
+impl Image {
+    pub fn inspect(path: &Path, format: Format, allow_other_files: bool) -> Result<Image> {
+        let path = std::path::absolute(path).map_err(|error| Failure::io(path.display(), &error))?;
+        let mut image = Image { path, format, size: 0 };
+        let mut command = Command::new("qemu-img");
+        command.args(["info", "--output=json", "-f", format.qemu_driver()]).arg(&image.path);
+        let output = command.stdin(Stdio::null()).output().map_err(|e| image.cannot_run("qemu-img", &e))?;
+        let info: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        let size = info["virtual-size"].as_u64();
+        image.size = size.ok_or_else(|| image.rejected(&String::from_utf8_lossy(&output.stderr)))?;
+        if let Some(other) = other_file(&info).filter(|_| !allow_other_files) {
+            let message = format!("{} refers to the file {other:?}", image.path.display());
+            return Err(Failure::new(ErrorCode::IMAGE_HAS_REFERENCES, message)
+                .cause("importing it would copy that file's contents into the volume")
+                .fix("if you trust the image, add --allow-backing-files; if it is raw, add --source-format raw"));
+        }
+        image.check_consistency()?;
+        Ok(image)
+    }
+
+    /// QEMU reads the missing part of a truncated image as zeroes, so an import would not notice the damage.
+    fn check_consistency(&self) -> Result<()> {
+        let mut command = Command::new("qemu-img");
+        command.args(["check", "-f", self.format.qemu_driver()]).arg(&self.path);
+        let output = command.stdin(Stdio::null()).output().map_err(|e| self.cannot_run("qemu-img", &e))?;
+        if output.status.code() == Some(CHECK_FOUND_CORRUPTION) {
+            return Err(unreadable(&self.description(), &"it is truncated or corrupt")
+                .fix("copy the image again, or repair a copy with `qemu-img check -r all`"));
+        }
+        Ok(())
+    }
+
+    /// Starts a server for the image and connects to it.
+    pub fn serve(&self) -> Result<(Server, Client)> {
+        let temp_error = |error| Failure::io(std::env::temp_dir().display(), &error);
+        // Only this user can enter the directory, and it is removed as soon as the connection exists.
+        let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+        let dir = tempfile::Builder::new().permissions(private).tempdir().map_err(temp_error)?;
+        let socket = std::path::absolute(dir.path().join("nbd")).map_err(temp_error)?;
+        let mut log = tempfile::tempfile().map_err(temp_error)?;
+        let mut command = Command::new("qemu-nbd");
+        command
+            .args(["--read-only", "--format", self.format.qemu_driver(), "--socket"])
+            .args([&socket, &self.path]);
+        // In a process group of its own, the server does not receive the terminal's Ctrl-C.
+        command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null());
+        command.stderr(log.try_clone().map_err(temp_error)?);
+        let mut server = Server(command.spawn().map_err(|error| self.cannot_run("qemu-nbd", &error))?);
+        let deadline = Instant::now() + START_TIMEOUT;
+        loop {
+            let error = match Client::connect(&Uri::unix(&socket, ""), Settings::default()) {
+                Ok(client) => return Ok((server, client)),
+                Err(error) => error,
+            };
+            let is_starting = matches!(error, Error::Io(_) | Error::Closed | Error::Timeout)
+                && matches!(server.0.try_wait(), Ok(None));
+            if !is_starting || Instant::now() > deadline {
+                let messages = log.rewind().and_then(|()| io::read_to_string(&log)).unwrap_or_default();
+                return Err(self.rejected(&if messages.is_empty() { error.to_string() } else { messages }));
+            }
+            std::thread::sleep(START_POLL_INTERVAL);
+        }
+    }
+
+    fn description(&self) -> String {
+        format!("{} as a {} image", self.path.display(), self.format.name())
+    }
+
+    fn cannot_run(&self, program: &str, error: &io::Error) -> Failure {
+        unreadable(&self.description(), &format!("cannot run {program}: {error}"))
+            .fix("install QEMU's tools (on Debian: apt-get install qemu-utils)")
+    }
+
+    fn rejected(&self, messages: &str) -> Failure {
+        unreadable(&self.description(), &messages.trim().replace('\n', "; "))
+            .fix("stop any guest that uses the image, and check the image and --source-format")
+    }
+}
+
+/// Returns whether the file's extension promises something other than a raw image.
+pub fn has_container_extension(path: &Path) -> bool {
+    const EXTENSIONS: [&str; 12] =
+        ["qcow2", "qed", "vdi", "vhd", "vhdx", "vmdk", "ova", "gz", "bz2", "xz", "zst", "zip"];
+    path.extension().is_some_and(|found| EXTENSIONS.iter().any(|known| found.eq_ignore_ascii_case(known)))
+}
+
+/// Returns a file other than the image itself that the output of `qemu-img info` mentions.
+fn other_file(info: &Value) -> Option<&str> {
+    let specific = &info["format-specific"]["data"];
+    let extents = specific["extents"].as_array().into_iter().flatten().map(|extent| &extent["filename"]);
+    let extents = extents.filter(|file| **file != info["filename"]);
+    [&info["backing-filename"], &specific["data-file"]].into_iter().chain(extents).find_map(Value::as_str)
+}
+
+/// A `qemu-nbd` that is killed when dropped. If this process dies first, it exits when its connection closes.
+pub struct Server(Child);
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        // It may have exited already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}

@@ -1,0 +1,211 @@
+//! `volume import`: creates a volume from a disk image. If the import fails, the volume is deleted.
+
+use crate::cluster::{Cluster, local_nbd_error};
+use crate::image::{Copied, Reader, Source, unreadable};
+use crate::image_formats::{Format, Image, Server};
+use crate::stream_import::{QUEUE_DEPTH, drain};
+use crate::{Result, interrupt};
+use api::v1;
+use client::control::{Rpc, request_id};
+use client::nbd_client::{Client, Settings};
+use client::uri::{Uri, UriError};
+use nbd::client::Command;
+use proto::error::{ErrorCode, Failure};
+use proto::exit;
+use proto::limits::{SECTOR, VOLUME_SIZE_MIN, VOLUME_SIZE_STEP};
+use proto::text::exact_size;
+use std::fs::File;
+use std::io::{Seek, SeekFrom};
+use std::os::fd::AsFd;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+
+/// The import of a disk image.
+pub struct ImageImport {
+    /// An image file, a block device, an NBD URI, or `-` for standard input.
+    pub source: PathBuf,
+    /// The format of the source, or `None` to detect it.
+    pub source_format: Option<Format>,
+    /// Whether the image may refer to other files, which can be any on this host.
+    pub allow_backing_files: bool,
+    /// The size of the volume in bytes, or `None` for that of the source.
+    pub size: Option<u64>,
+    /// The request that creates the volume, without its size and request ID.
+    pub volume: v1::CreateVolumeRequest,
+}
+
+/// A source that has been checked. Nothing is connected yet, because that would attach a source in blockd.
+pub struct Located(Place);
+
+enum Place {
+    Raw(Source),
+    Nbd(Uri),
+    Image(Image),
+}
+
+impl Located {
+    /// Returns the format of the source.
+    #[must_use]
+    pub fn format(&self) -> Format {
+        if let Place::Image(image) = &self.0 { image.format } else { Format::Raw }
+    }
+}
+
+impl ImageImport {
+    /// Creates the volume and copies the source into it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the volume cannot be created or filled. In the second case, it is deleted.
+    pub fn run(&self, cluster: &Cluster, Located(place): Located) -> Result<Copied> {
+        if cluster.dry_run {
+            let request = self.volume_request(self.source_size(&place)?)?;
+            let size = request.size;
+            return cluster.check(request, Rpc::create_volume).map(|()| Copied { size, data_bytes: 0 });
+        }
+        let (source, _server) = self.open(place)?;
+        let request = self.volume_request(source.size)?;
+        interrupt::defer();
+        // If this fails, nothing must be deleted: the name may belong to an existing volume.
+        cluster.call(request.clone(), Rpc::create_volume)?;
+        let name = &request.name;
+        let data_bytes =
+            fill(cluster, name, source).map_err(|error| cluster.delete_incomplete(name, error))?;
+        Ok(Copied { size: request.size, data_bytes })
+    }
+
+    /// Returns the name of the source in messages.
+    pub fn source_name(&self) -> String {
+        if self.source == Path::new("-") {
+            "standard input".into()
+        } else {
+            self.source.display().to_string()
+        }
+    }
+
+    /// Finds and checks the source, which needs no cluster.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the source is unreadable, or if its format or length is unclear.
+    pub fn locate(&self) -> Result<Located> {
+        self.find().map(Located)
+    }
+
+    fn find(&self) -> Result<Place> {
+        let name = self.source_name();
+        let io_error = |error| Failure::io(&name, &error);
+        let require_raw = || match self.source_format {
+            None | Some(Format::Raw) => Ok(()),
+            Some(format) => Err(Failure::usage(
+                format!("cannot read a {} image from {name}", format.name()),
+                "save the image in a file, and import that",
+            )),
+        };
+        if name.starts_with("nbd") && name.contains("://") {
+            require_raw()?;
+            let invalid = |error: UriError| Failure::usage(error.to_string(), "correct the URI");
+            return name.parse().map(Place::Nbd).map_err(invalid);
+        }
+        let is_stdin = self.source == Path::new("-");
+        let file = match is_stdin {
+            true => std::io::stdin().as_fd().try_clone_to_owned().map(File::from),
+            false => File::open(&self.source),
+        };
+        let mut file = file.map_err(io_error)?;
+        let kind = file.metadata().map_err(io_error)?.file_type();
+        if kind.is_dir() {
+            return Err(Failure::usage(format!("{name} is a directory"), "give the path of an image"));
+        }
+        if is_stdin || !(kind.is_file() || kind.is_block_device()) {
+            require_raw()?;
+            let missing =
+                || Failure::usage(format!("the length of {name} is unknown"), "give it with --size");
+            let size = self.size.ok_or_else(missing)?;
+            return Ok(Place::Raw(Source { name, size, reader: Reader::Stream(file) }));
+        }
+        let format = match self.source_format {
+            Some(format) => format,
+            None if kind.is_file() => Format::detect(&self.source, &file).map_err(io_error)?,
+            None => Format::Raw,
+        };
+        if format != Format::Raw {
+            return Image::inspect(&self.source, format, self.allow_backing_files).map(Place::Image);
+        }
+        if self.source_format.is_none() && crate::image_formats::has_container_extension(&self.source) {
+            return Err(Failure::usage(
+                format!("{name} has no known image format, but its name suggests that it is not a raw image"),
+                "unpack it first, or give its format with --source-format",
+            ));
+        }
+        let size = file.seek(SeekFrom::End(0)).map_err(io_error)?;
+        Ok(Place::Raw(Source { name, size, reader: Reader::Seekable(file) }))
+    }
+
+    fn source_size(&self, place: &Place) -> Result<u64> {
+        match place {
+            Place::Raw(source) => Ok(source.size),
+            Place::Nbd(uri) => Client::query(uri, Settings::default()).map_err(|e| self.unreachable(&e)),
+            Place::Image(image) => Ok(image.size),
+        }
+    }
+
+    fn open(&self, place: Place) -> Result<(Source, Option<Server>)> {
+        let (server, client) = match place {
+            Place::Raw(source) => return Ok((source, None)),
+            Place::Nbd(uri) => {
+                (None, Client::connect(&uri, Settings::default()).map_err(|e| self.unreachable(&e))?)
+            }
+            Place::Image(image) => image.serve().map(|(server, client)| (Some(server), client))?,
+        };
+        Ok((
+            Source { name: self.source_name(), size: client.size(), reader: Reader::Nbd(client.into()) },
+            server,
+        ))
+    }
+
+    fn unreachable(&self, error: &impl ToString) -> Failure {
+        unreadable(&self.source_name(), error).fix("check the URI, and that the server is running")
+    }
+
+    fn volume_request(&self, source_size: u64) -> Result<v1::CreateVolumeRequest> {
+        let size = self.size.unwrap_or(source_size);
+        if size < source_size {
+            let message = format!("{} does not fit into {}", self.source_name(), exact_size(size));
+            return Err(Failure::new(ErrorCode::IMAGE_SIZE_MISMATCH, message)
+                .with_exit(exit::USAGE)
+                .cause(format!("its size is {}", exact_size(source_size)))
+                .fix("give a larger --size, or omit it"));
+        }
+        Ok(v1::CreateVolumeRequest {
+            // metad refuses a size that is too large.
+            size: size.checked_next_multiple_of(VOLUME_SIZE_STEP).unwrap_or(size).max(VOLUME_SIZE_MIN),
+            request_id: request_id(),
+            ..self.volume.clone()
+        })
+    }
+}
+
+/// Copies the source into the new volume and flushes it. Returns the number of bytes of data.
+fn fill(cluster: &Cluster, volume: &str, source: Source) -> Result<u64> {
+    let failed = local_nbd_error(volume);
+    cluster.wait_until_ready(volume)?;
+    let mut client = cluster.connect_locally(volume)?;
+    let copied = source.copy(&*cluster.observer, |offset, data| {
+        let padded;
+        let data = if data.len().is_multiple_of(SECTOR) {
+            data
+        } else {
+            padded = [data, &[0; SECTOR][data.len() % SECTOR..]].concat();
+            &padded
+        };
+        client.submit(Command::Write { offset, data, fua: false });
+        drain(&mut client, QUEUE_DEPTH).map_err(failed)
+    });
+    let flushed = copied.and_then(|bytes| {
+        drain(&mut client, 0).and_then(|()| client.flush()).map_err(failed)?;
+        interrupt::check().map(|()| bytes)
+    });
+    client.disconnect();
+    flushed
+}
