@@ -68,6 +68,11 @@ impl Change {
         Output::dry_run(&self.action)
     }
 
+    /// Returns an output that only confirms the change, or the preview in a dry run.
+    pub fn done(&self, schema: &str, message: String) -> Output {
+        self.report(Output::message(schema, message))
+    }
+
     /// Returns `output`, or the preview in a dry run.
     pub fn report(&self, output: Output) -> Output {
         if self.dry_run.is_some() { self.preview() } else { output }

@@ -16,6 +16,7 @@ mod histogram;
 mod log;
 mod run;
 mod stamp;
+pub mod suite;
 #[cfg(test)]
 mod tests;
 

@@ -16,21 +16,17 @@ use crate::runtime::{handle_interrupts, runtime};
 use crate::values;
 use api::v1;
 use client::control::{Control, Rpc, request_id};
-use client::nbd_client::{Client, Settings};
 use client::uri::Uri;
-use load::bench::{self as generator, Job, Measurement};
+use load::bench::Measurement;
+use load::suite::{FILL_BYTES, Step, TESTS, fill_and_test};
 use proto::text::{format_size, parse_size};
-use rand::{RngCore, SeedableRng};
-use rand_xoshiro::Xoshiro256PlusPlus;
-use report::{Floor, Promise, Report, TESTS};
+use report::{Floor, Promise, Report};
 use std::collections::HashMap;
-use std::sync::mpsc::{Sender, channel};
+use std::sync::mpsc::channel;
 use std::time::Duration;
 use tokio::runtime::Runtime;
 use transfer::interrupt::{self, receive};
 
-/// The size of the writes that fill the volume, and its smallest size.
-const FILL_BYTES: usize = 4 << 20;
 /// When metad removes the volume of a killed command. It must exceed the wait for the new replicas.
 const EXPIRES_AFTER: &str = "2m";
 /// The command refuses to fill any drive beyond this percentage.
@@ -71,7 +67,7 @@ pub struct Bench {
     local: LocalNode,
 }
 
-fn test_duration(text: &str) -> std::result::Result<Duration, String> {
+fn test_duration(text: &str) -> Result<Duration, String> {
     let duration = values::duration(text)?;
     if duration < Duration::from_millis(100) { Err("expected at least 100ms".into()) } else { Ok(duration) }
 }
@@ -83,13 +79,6 @@ struct Scratch {
     name: String,
     /// The node that runs the tests.
     node: v1::BlockdStatus,
-}
-
-/// A message from the thread that does the I/O.
-enum Step {
-    Filled(u64),
-    Measured(Measurement),
-    Failed(String),
 }
 
 impl Bench {
@@ -167,7 +156,7 @@ impl Scratch {
     fn run_tests(&self, size: u64, duration: Duration) -> Result<Vec<Measurement>> {
         let (uri, (sender, steps)) = (Uri::unix(&self.node.nbd_socket, &self.name), channel());
         std::thread::spawn(move || {
-            if let Err(error) = fill_and_test(&uri, duration, &sender) {
+            if let Err(error) = fill_and_test(&uri, duration, &sender, || interrupt::check().is_err()) {
                 let _ = sender.send(Step::Failed(error.to_string()));
             }
         });
@@ -231,33 +220,6 @@ fn check_space(volume: &v1::Volume, drives: &[v1::Drive]) -> Result<()> {
                 .fix("use a smaller --size, or free some space"));
         }
     }
-    Ok(())
-}
-
-/// Fills the volume, because reads of unwritten space would not reach a drive, and then runs all [`TESTS`].
-fn fill_and_test(
-    uri: &Uri,
-    run_for: Duration,
-    steps: &Sender<Step>,
-) -> std::result::Result<(), Box<dyn std::error::Error>> {
-    let mut client = Client::connect(uri, Settings::default())?;
-    let mut data = vec![0; FILL_BYTES];
-    Xoshiro256PlusPlus::seed_from_u64(0).fill_bytes(&mut data);
-    for offset in (0..client.size()).step_by(FILL_BYTES) {
-        client.write(offset, &data)?;
-        steps.send(Step::Filled(offset + FILL_BYTES as u64))?;
-    }
-    client.flush()?;
-    for test in TESTS {
-        if interrupt::check().is_err() {
-            break;
-        }
-        let job = Job { pattern: test.pattern, block: test.block, depth: test.depth, run_for, span: None };
-        let measurement =
-            generator::run_cancellable(uri, &job, Settings::default(), || interrupt::check().is_err())?;
-        steps.send(Step::Measured(measurement))?;
-    }
-    client.disconnect();
     Ok(())
 }
 

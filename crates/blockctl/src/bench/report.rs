@@ -1,44 +1,16 @@
-//! The tests of `blockctl bench`, the promises that their results must keep, and the output.
+//! The promises that the results of `blockctl bench` must keep, and its output.
 
 use crate::output::{Output, count, drive_id, exact_size, table, text_if};
 use api::v1;
 use clap::ValueEnum;
 use load::bench::{Measurement, Pattern};
+use load::suite::{TESTS, Test, Worst};
 use serde_json::{Value, json};
 use std::collections::HashMap;
 
-const SMALL: u32 = 4096;
-const LARGE: u32 = 1 << 20;
 /// A rate counts as reached at this share of its target. A class whose limit equals its promise would otherwise
 /// fail by the limiter's rounding.
 const RATE_TOLERANCE: f64 = 0.98;
-
-/// One job on the scratch volume.
-#[derive(Clone, Copy)]
-pub struct Test {
-    /// The key in the JSON output.
-    id: &'static str,
-    title: &'static str,
-    pub pattern: Pattern,
-    pub block: u32,
-    pub depth: usize,
-}
-
-const fn test(id: &'static str, title: &'static str, pattern: Pattern, block: u32, depth: usize) -> Test {
-    Test { id, title, pattern, block, depth }
-}
-
-/// The tests in the order of execution. The large reads come first, and give the drives time to write the fill back.
-/// The latencies are measured before the tests that leave more writeback behind.
-pub const TESTS: [Test; 7] = [
-    test("sequential_read", "1 MiB sequential read", Pattern::Read, LARGE, 8),
-    test("random_read", "4 KiB random read", Pattern::RandRead, SMALL, 32),
-    test("read_latency", "4 KiB random read", Pattern::RandRead, SMALL, 1),
-    test("write_latency", "4 KiB random write", Pattern::RandWrite, SMALL, 1),
-    test("commit_latency", "4 KiB write and flush", Pattern::Commit, SMALL, 1),
-    test("random_write", "4 KiB random write", Pattern::RandWrite, SMALL, 32),
-    test("sequential_write", "1 MiB sequential write", Pattern::Write, LARGE, 8),
-];
 
 /// A level of service.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -49,13 +21,6 @@ pub enum Promise {
     Standard,
     /// 500 MB/s, and a latency under 5 ms.
     HighPerformance,
-}
-
-/// The worst results, which the promises are compared with.
-struct Worst {
-    iops: f64,
-    mb_per_s: f64,
-    p99_ms: f64,
 }
 
 /// The comparison of one promise with the results.
@@ -164,21 +129,6 @@ pub struct Report {
 }
 
 impl Report {
-    fn worst(&self) -> Worst {
-        let of = |is_relevant: fn(&Test) -> bool| {
-            TESTS
-                .iter()
-                .zip(&self.results)
-                .filter(move |(test, _)| is_relevant(test))
-                .map(|(_, result)| result)
-        };
-        Worst {
-            iops: of(|test| test.block == SMALL && test.depth > 1).map(|r| r.iops).fold(f64::MAX, f64::min),
-            mb_per_s: of(|test| test.block == LARGE).map(|r| r.bytes_per_s / 1e6).fold(f64::MAX, f64::min),
-            p99_ms: of(|test| test.depth == 1).map(|r| r.p99_us / 1e3).fold(0.0, f64::max),
-        }
-    }
-
     /// Returns a property of the volume, unless it is `none`.
     fn property(&self, key: &str) -> Option<&str> {
         self.properties.get(key).map(String::as_str).filter(|value| *value != "none")
@@ -209,7 +159,7 @@ impl Report {
             json["floor_us"] = floor_us.into();
             tests.insert(test.id.into(), json);
         }
-        let worst = self.worst();
+        let worst = Worst::of(&self.results);
         let checks = Vec::from_iter(Promise::value_variants().iter().map(|p| (p.name(), p.check(&worst))));
         let promises = checks.iter().map(|(name, Check { holds, needs, measured })| {
             [name.as_str(), needs, measured, if *holds { "holds" } else { "does not hold" }].map(String::from)

@@ -83,7 +83,7 @@ impl Command {
 
 async fn clear(change: &Change) -> Result<Output> {
     let request = v1::ActionRequest { request_id: request_id() };
-    job::finish(change, "cache.clear/1", change.send(request, Rpc::clear_cache).await?).await
+    job::run(change, "cache.clear/1", request, Rpc::clear_cache).await
 }
 
 impl Set {

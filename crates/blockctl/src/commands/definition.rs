@@ -159,7 +159,7 @@ impl Kind {
             Kind::Project => change.send(request, Rpc::set_project).await?,
             Kind::Class => change.send(request, Rpc::set_class).await?,
         };
-        Ok(change.report(Output::message(&format!("{}.{verb}/1", self.noun()), format!("{done} {object}"))))
+        Ok(change.done(&format!("{}.{verb}/1", self.noun()), format!("{done} {object}")))
     }
 
     async fn delete(self, context: &Context, name: String) -> Result<Output> {
@@ -173,7 +173,7 @@ impl Kind {
         let is_preset = self.fetch(context).await?.iter().any(|row| row.name == name && row.preset);
         let message =
             if is_preset { format!("Reset {object} to its preset") } else { format!("Deleted {object}") };
-        Ok(change.report(Output::message(&format!("{}.delete/1", self.noun()), message)))
+        Ok(change.done(&format!("{}.delete/1", self.noun()), message))
     }
 
     async fn list(self, context: &Context) -> Result<Output> {

@@ -85,15 +85,14 @@ impl Command {
                 let change = context.destructive_change(&action, &drive)?;
                 let request = v1::LoseDriveRequest { drive: id, request_id: request_id() };
                 change.send(request, Rpc::lose_drive).await?;
-                Ok(change.report(Output::message("drive.lost/1", format!("Marked drive {drive} as lost"))))
+                Ok(change.done("drive.lost/1", format!("Marked drive {drive} as lost")))
             }
             Command::Remove { drive } => {
                 let id = find(context, &drive).await?.id;
                 let change = context.destructive_change(&format!("remove drive {}", drive_id(id)), &drive)?;
                 let request = v1::RemoveDriveRequest { drive: id, request_id: request_id() };
                 change.send(request, Rpc::remove_drive).await?;
-                Ok(change
-                    .report(Output::message("drive.remove/1", format!("Removed drive {}", drive_id(id)))))
+                Ok(change.done("drive.remove/1", format!("Removed drive {}", drive_id(id))))
             }
         }
     }

@@ -74,7 +74,7 @@ impl Command {
                 let change = context.change(&format!("cancel job j{id}"))?;
                 let request = v1::CancelJobRequest { id, request_id: request_id() };
                 change.send(request, Rpc::cancel_job).await?;
-                Ok(change.report(Output::message("job.cancel/1", format!("Cancelled job j{id}"))))
+                Ok(change.done("job.cancel/1", format!("Cancelled job j{id}")))
             }
         }
     }
@@ -130,15 +130,20 @@ pub struct Waiting {
 }
 
 impl Waiting {
-    /// Waits for the jobs that a request has started, and returns their joined results. `accepted` is `None` in a dry run.
-    /// Fails with the first error after all jobs have ended.
-    pub async fn finish(
+    /// Sends a request, waits for the jobs that it starts, and returns their joined results. Fails with the first error
+    /// after all jobs have ended.
+    pub async fn run<R: Clone>(
         self,
         change: &Change,
         schema: &str,
-        accepted: Option<v1::Accepted>,
+        request: R,
+        method: impl AsyncFn(&mut Rpc, tonic::Request<R>) -> RpcResult<v1::Accepted>,
     ) -> Result<Output> {
-        let Some(accepted) = accepted else { return Ok(change.preview()) };
+        let Some(accepted) = change.send(request, method).await? else { return Ok(change.preview()) };
+        self.finish(change, schema, accepted).await
+    }
+
+    async fn finish(self, change: &Change, schema: &str, accepted: v1::Accepted) -> Result<Output> {
         let names = Vec::from_iter(accepted.jobs.iter().map(|id| format!("j{id}")));
         let started = |text: String| Ok(Output::new("job.started/1", json::of(&accepted), text));
         match &names[..] {
@@ -170,9 +175,14 @@ impl Waiting {
     }
 }
 
-/// Like [`Waiting::finish`], for a command without `--no-wait`.
-pub async fn finish(change: &Change, schema: &str, accepted: Option<v1::Accepted>) -> Result<Output> {
-    Waiting::default().finish(change, schema, accepted).await
+/// Like [`Waiting::run`], for a command without `--no-wait`.
+pub async fn run<R: Clone>(
+    change: &Change,
+    schema: &str,
+    request: R,
+    method: impl AsyncFn(&mut Rpc, tonic::Request<R>) -> RpcResult<v1::Accepted>,
+) -> Result<Output> {
+    Waiting::default().run(change, schema, request, method).await
 }
 
 /// Adds a job's message to the text and its result to the JSON. Lists with the same key are concatenated.

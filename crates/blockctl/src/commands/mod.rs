@@ -23,6 +23,7 @@ mod monitoring;
 mod node;
 pub mod policy;
 mod pool;
+mod retention;
 pub mod snapshot;
 pub mod tiers;
 mod user;

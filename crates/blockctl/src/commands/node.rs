@@ -340,7 +340,7 @@ async fn remove(context: &Context, node: String) -> Result<Output> {
         remove_metad(&change, id).await?;
         text += " and its metad\nTo use the host again, run this on it: blockctl node reset";
     }
-    Ok(change.report(Output::message("node.remove/1", text)))
+    Ok(change.done("node.remove/1", text))
 }
 
 async fn revoke(context: &Context, node: String) -> Result<Output> {
@@ -359,7 +359,7 @@ async fn revoke(context: &Context, node: String) -> Result<Output> {
         }
         false => change.send(v1::CancelTokensRequest {}, Rpc::cancel_tokens).await?,
     };
-    Ok(change.report(Output::message("node.revoke/1", text)))
+    Ok(change.done("node.revoke/1", text))
 }
 
 async fn readmit(context: &Context, node: String) -> Result<Output> {
@@ -368,7 +368,7 @@ async fn readmit(context: &Context, node: String) -> Result<Output> {
     let request = v1::ReadmitNodeRequest { node: node.clone(), request_id: request_id() };
     change.send(request, Rpc::readmit_node).await?;
     let text = format!("Readmitted node {node}. Run `blockctl cluster join` with a new token on its host");
-    Ok(change.report(Output::message("node.readmit/1", text)))
+    Ok(change.done("node.readmit/1", text))
 }
 
 async fn add(context: &Context, name: String, zone: String) -> Result<Output> {

@@ -1,5 +1,6 @@
 //! `blockctl policy`: scheduled snapshots and their retention.
 
+use super::retention::{Keep, describe_retention};
 use crate::context::Context;
 use crate::error::Result;
 use crate::output::{Output, ago, count, details, list, table, text_if};
@@ -52,10 +53,8 @@ impl Command {
                 let change = context.destructive_change(&format!("delete policy {policy}"), &policy)?;
                 let request = v1::DeletePolicyRequest { name: policy.clone(), request_id: request_id() };
                 change.send(request, Rpc::delete_policy).await?;
-                Ok(change.report(Output::message(
-                    "policy.delete/1",
-                    format!("Deleted policy {policy}; its snapshots were kept"),
-                )))
+                Ok(change
+                    .done("policy.delete/1", format!("Deleted policy {policy}; its snapshots were kept")))
             }
             Command::Attach(args) => args.run(context, false).await,
             Command::Detach(args) => args.run(context, true).await,
@@ -73,6 +72,8 @@ impl Command {
     "policy create frequent --schedule hourly --jitter 10m --keep-last 24",
     "policy create nightly --schedule '30 2 * * *' --keep-daily 7 --keep-weekly 4",
 ))]
+#[command(group = clap::ArgGroup::new("retention").required(true).multiple(true)
+    .args(["keep_last", "keep_hourly", "keep_daily", "keep_weekly", "keep_monthly", "keep_yearly"]))]
 pub struct Create {
     /// Name of the new policy. It is also the prefix of its snapshots' names.
     name: String,
@@ -84,53 +85,23 @@ pub struct Create {
     #[arg(long, value_name = "DURATION", default_value = "0", value_parser = parse_jitter)]
     jitter: Duration,
     #[command(flatten)]
-    retention: Retention,
-}
-
-#[derive(clap::Args, Debug)]
-#[group(required = true, multiple = true)]
-struct Retention {
-    /// Keep the N most recent snapshots.
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    keep_last: u32,
-    /// Keep the last snapshot of each of N hours.
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    keep_hourly: u32,
-    /// Keep the last snapshot of each of N days.
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    keep_daily: u32,
-    /// Keep the last snapshot of each of N weeks. Weeks start on Monday.
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    keep_weekly: u32,
-    /// Keep the last snapshot of each of N months.
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    keep_monthly: u32,
-    /// Keep the last snapshot of each of N years.
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    keep_yearly: u32,
+    keep: Keep,
 }
 
 impl Create {
     async fn run(self, context: &Context) -> Result<Output> {
-        let Create { name, schedule, jitter, retention } = self;
+        let Create { name, schedule, jitter, keep } = self;
         let change = context.change(&format!("create policy {name}"))?;
         let request = v1::CreatePolicyRequest {
             name: name.clone(),
             schedules: schedule,
             jitter_ms: values::millis(jitter),
-            retention: Some(v1::Retention {
-                last: retention.keep_last,
-                hourly: retention.keep_hourly,
-                daily: retention.keep_daily,
-                weekly: retention.keep_weekly,
-                monthly: retention.keep_monthly,
-                yearly: retention.keep_yearly,
-            }),
+            retention: Some(keep.retention().into()),
             request_id: request_id(),
         };
         change.send(request, Rpc::create_policy).await?;
         let message = format!("Created policy {name}. To use it, run: blockctl policy attach {name} VOLUME");
-        Ok(change.report(Output::message("policy.create/1", message)))
+        Ok(change.done("policy.create/1", message))
     }
 }
 
@@ -157,7 +128,7 @@ impl Attachment {
             let result = change.send(request, Rpc::attach_policy).await;
             result.map_err(|error| change.failed_after(&volumes[..index], error))?;
         }
-        Ok(change.report(Output::message(&format!("policy.{verb}/1"), format!("{past_tense} {object}"))))
+        Ok(change.done(&format!("policy.{verb}/1"), format!("{past_tense} {object}")))
     }
 }
 
@@ -166,24 +137,12 @@ async fn fetch(context: &Context, name: String) -> Result<Vec<v1::Policy>> {
     Ok(context.control()?.call(v1::ListPoliciesRequest { name }, Rpc::list_policies).await?.policies)
 }
 
-/// Returns each retention rule's name and number of snapshots.
-fn retention_rules(policy: &v1::Policy) -> impl Iterator<Item = (&'static str, u32)> {
-    let v1::Retention { last, hourly, daily, weekly, monthly, yearly } = policy.retention.unwrap_or_default();
-    let names = ["last", "hourly", "daily", "weekly", "monthly", "yearly"];
-    names.into_iter().zip([last, hourly, daily, weekly, monthly, yearly])
-}
-
-fn retention_text(policy: &v1::Policy) -> String {
-    let rules = retention_rules(policy).filter(|(_, number)| *number > 0);
-    list(&rules.map(|(rule, number)| format!("{rule} {number}")).collect::<Vec<_>>())
-}
-
 fn format_list(policies: &[v1::Policy]) -> Output {
     let rows = policies.iter().map(|policy| {
         [
             policy.name.clone(),
             policy.schedules.join("; "),
-            retention_text(policy),
+            describe_retention(policy.retention),
             policy.volumes.len().to_string(),
         ]
     });
@@ -201,7 +160,7 @@ fn format_policy(policy: &v1::Policy) -> Output {
             "Retention",
             format!(
                 "{} (up to {} per volume)",
-                retention_text(policy),
+                describe_retention(policy.retention),
                 count(policy.max_snapshots, "snapshot")
             ),
         ),

@@ -239,7 +239,7 @@ impl SetMedia {
         change
             .send(v1::SetDriveMediaRequest { drive, media, request_id: request_id() }, Rpc::set_drive_media)
             .await?;
-        Ok(change.report(Output::message("drive.media/1", format!("Set {object}"))))
+        Ok(change.done("drive.media/1", format!("Set {object}")))
     }
 }
 

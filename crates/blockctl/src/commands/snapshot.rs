@@ -423,7 +423,7 @@ async fn rename(context: &Context, name: &SnapshotName, new_name: &str) -> Resul
     let change = context.change(&format!("rename {outcome}"))?;
     let request = v1::RenameSnapshotRequest { name: Some(name.clone()), to, request_id: request_id() };
     change.send(request, Rpc::rename_snapshot).await?;
-    Ok(change.report(Output::message("snapshot.rename/1", format!("Renamed {outcome}"))))
+    Ok(change.done("snapshot.rename/1", format!("Renamed {outcome}")))
 }
 
 async fn delete(context: &Context, names: &[SnapshotName]) -> Result<Output> {
@@ -433,7 +433,7 @@ async fn delete(context: &Context, names: &[SnapshotName]) -> Result<Output> {
         let result = change.send(request, Rpc::delete_snapshot).await;
         result.map_err(|error| change.failed_after(&names[..index], error))?;
     }
-    Ok(change.report(Output::message("snapshot.delete/1", format!("Deleted {}", describe(names)))))
+    Ok(change.done("snapshot.delete/1", format!("Deleted {}", describe(names))))
 }
 
 /// Protects a snapshot until `until_ms` (since the Unix epoch). 0 removes the protection.
@@ -451,7 +451,7 @@ async fn protect(
     let (name, force) = (Some(name.clone()), force.unwrap_or_default());
     let request = v1::ProtectSnapshotRequest { name, until_ms, force, request_id: request_id() };
     change.send(request, Rpc::protect_snapshot).await?;
-    Ok(change.report(Output::message("snapshot.protect/1", format!("{past_tense} {object}"))))
+    Ok(change.done("snapshot.protect/1", format!("{past_tense} {object}")))
 }
 
 async fn label(context: &Context, name: &SnapshotName, labels: &[String]) -> Result<Output> {
@@ -470,7 +470,7 @@ async fn label(context: &Context, name: &SnapshotName, labels: &[String]) -> Res
     let request =
         v1::LabelSnapshotRequest { name: Some(name.clone()), set, remove, request_id: request_id() };
     change.send(request, Rpc::label_snapshot).await?;
-    Ok(change.report(Output::message("snapshot.label/1", format!("Updated the labels of snapshot {name}"))))
+    Ok(change.done("snapshot.label/1", format!("Updated the labels of snapshot {name}")))
 }
 
 #[cfg(test)]

@@ -51,7 +51,7 @@ impl Command {
                 let change = context.destructive_change(&format!("delete user {name}"), &name)?;
                 let request = v1::DeleteUserRequest { name: name.clone(), request_id: request_id() };
                 change.send(request, Rpc::delete_user).await?;
-                Ok(change.report(Output::message("user.delete/1", format!("Deleted user {name}"))))
+                Ok(change.done("user.delete/1", format!("Deleted user {name}")))
             }
         }
     }

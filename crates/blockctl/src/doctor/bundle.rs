@@ -43,7 +43,10 @@ const STATE: [(&str, &[&str]); 14] = [
 const LOG_LINES: usize = 5000;
 const METRICS_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn already_exists(path: &Path) -> Failure {
+fn not_created(path: &Path, error: &io::Error) -> Failure {
+    if error.kind() != ErrorKind::AlreadyExists {
+        return Failure::io(path.display(), error);
+    }
     Failure::new(ErrorCode::BUNDLE_EXISTS, format!("{} already exists", path.display()))
         .cause("a support bundle never replaces a file")
         .fix("choose another name, or delete the file")
@@ -55,11 +58,7 @@ fn directory_of(path: &Path) -> &Path {
 
 /// Fails if the bundle cannot be created at `path`, so that the user need not wait for the examination to learn it.
 pub fn check_path(path: &Path) -> Result<()> {
-    if path.symlink_metadata().is_ok() {
-        return Err(already_exists(path));
-    }
-    rustix::fs::access(directory_of(path), rustix::fs::Access::WRITE_OK)
-        .map_err(|error| Failure::io(directory_of(path).display(), &error.into()))
+    transfer::check_creatable(path).map_err(|error| not_created(path, &error))
 }
 
 /// Collects the remaining files and writes the archive. Returns one line for each item that could not be collected.
@@ -82,10 +81,7 @@ pub fn write(context: &Context, path: &Path, mut evidence: Evidence, report: &Ou
         }
     }
     bundle.add("missing.txt", bundle.missing.iter().map(|line| format!("{line}\n")).collect());
-    bundle.save(path, evidence.now_ms / 1000).map_err(|error| match error.kind() {
-        ErrorKind::AlreadyExists => already_exists(path),
-        _ => Failure::io(path.display(), &error),
-    })?;
+    bundle.save(path, evidence.now_ms / 1000).map_err(|error| not_created(path, &error))?;
     Ok(bundle.missing)
 }
 
@@ -100,7 +96,7 @@ impl Bundle {
         self.files.insert(name.into(), text);
     }
 
-    fn try_add(&mut self, name: &str, text: std::result::Result<String, impl Display>) {
+    fn try_add(&mut self, name: &str, text: Result<String, impl Display>) {
         match text {
             Ok(text) => self.add(name, text),
             Err(reason) => self.missing.push(format!("{name}: {reason}")),

@@ -8,7 +8,6 @@ use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::local;
 use crate::output::{Output, details};
 use api::v1;
-use api::v1::blockd_admin_client::BlockdAdminClient;
 use client::control::{Control, DEFAULT_TIMEOUT, LocalRpc, Rpc, call_local};
 use pki::{Credential, Token};
 use platform::Address;
@@ -96,11 +95,11 @@ struct NodeOptions {
     installation: Installation,
 }
 
-fn metad_address(text: &str) -> std::result::Result<Address, String> {
+fn metad_address(text: &str) -> Result<Address, String> {
     Address::with_default_port(text, METAD_PORT)
 }
 
-fn name(text: &str) -> std::result::Result<String, String> {
+fn name(text: &str) -> Result<String, String> {
     let is_valid = (1..=NAME_MAX).contains(&text.len())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
     let expected = || format!("expected 1 to {NAME_MAX} ASCII letters, digits, '-', '_' or '.'");
@@ -456,9 +455,7 @@ impl Host {
         let reconfigured = self.configure_blockd(storage)?;
         let socket = self.blockd.admin_socket();
         let is_registered = async || {
-            let Ok(channel) = local::connect_socket(&socket).await else { return false };
-            let status = BlockdAdminClient::new(channel).status(v1::BlockdStatusRequest {}).await;
-            let Ok(status) = status.map(tonic::Response::into_inner) else { return false };
+            let Ok(status) = local::status(&socket).await else { return false };
             let reaches_peers = status.peers.is_empty() || status.peers.iter().any(|peer| peer.connected);
             !status.metad.is_empty() && status.metad_ago_ms < 2_000 && reaches_peers
         };

@@ -242,7 +242,7 @@ fn with_settings(text: &str, settings: &[(&str, String)]) -> String {
 }
 
 /// Runs systemctl, and returns the reason if it fails.
-fn systemctl(arguments: &[&str]) -> std::result::Result<(), String> {
+fn systemctl(arguments: &[&str]) -> Result<(), String> {
     let failed = |cause: &dyn std::fmt::Display| format!("systemctl {}: {cause}", arguments.join(" "));
     let mut command = Command::new("systemctl");
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());

@@ -43,7 +43,7 @@ pub fn check_local(option: &str, address: &Address, ours: bool) -> Result<IpAddr
 
 /// Connects to all `peers` at once, and returns this host's address on the way to the first that accepts. Otherwise
 /// returns the reason for each.
-pub fn route_to(peers: &[String]) -> std::result::Result<IpAddr, String> {
+pub fn route_to(peers: &[String]) -> Result<IpAddr, String> {
     let (sender, results) = std::sync::mpsc::channel();
     for peer in peers {
         let (peer, sender) = (peer.clone(), sender.clone());

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 const KEY_VARIABLE: &str = "BLOCKD_REPOSITORY_KEY";
 
 /// Parses bytes per second, such as `10MB/s` or `10MB`.
-pub fn rate(text: &str) -> std::result::Result<u64, String> {
+pub fn rate(text: &str) -> Result<u64, String> {
     proto::text::parse_size(text.strip_suffix("/s").unwrap_or(text)).map_err(|error| error.to_string())
 }
 
@@ -51,7 +51,7 @@ impl Choice {
         let change = context.change("refresh the list")?;
         let request =
             v1::NameRequest { name: self.resolve(change.control()).await?, request_id: request_id() };
-        job::finish(&change, "", change.send(request, Rpc::scan_repository).await?).await.map(drop)
+        job::run(&change, "", request, Rpc::scan_repository).await.map(drop)
     }
 }
 

@@ -57,9 +57,7 @@ impl Verify {
             bwlimit,
             request_id: request_id(),
         };
-        let output = Waiting { no_wait: self.no_wait }
-            .finish(&change, "", change.send(request, Rpc::verify_backups).await?)
-            .await?;
+        let output = Waiting { no_wait: self.no_wait }.run(&change, "", request, Rpc::verify_backups).await?;
         if self.no_wait || context.dry_run {
             return Ok(output);
         }
@@ -134,7 +132,7 @@ impl Prune {
             keep: Some(keep.into()),
             request_id: request_id(),
         };
-        self.waiting.finish(&change, "backup.prune/2", change.send(request, Rpc::prune_backups).await?).await
+        self.waiting.run(&change, "backup.prune/2", request, Rpc::prune_backups).await
     }
 }
 
@@ -156,7 +154,7 @@ pub struct Delete {
     waiting: Waiting,
 }
 
-fn parse_id(text: &str) -> std::result::Result<String, &'static str> {
+fn parse_id(text: &str) -> Result<String, &'static str> {
     repository::cluster::is_id(text)
         .then(|| text.to_owned())
         .ok_or("expected an ID from `blockctl backup list`")
@@ -182,8 +180,6 @@ impl Delete {
             backups: self.backups,
             request_id: request_id(),
         };
-        self.waiting
-            .finish(&change, "backup.delete/2", change.send(request, Rpc::delete_backups).await?)
-            .await
+        self.waiting.run(&change, "backup.delete/2", request, Rpc::delete_backups).await
     }
 }

@@ -10,6 +10,7 @@ mod policies;
 pub mod repositories;
 mod restore;
 
+use super::retention::Keep;
 use crate::commands::job::{self, Waiting};
 use crate::context::Context;
 use crate::error::Result;
@@ -17,7 +18,6 @@ use crate::output::{Output, list, text_if};
 use crate::progress::Progress;
 use access::Choice;
 use api::v1;
-use backup::Retention;
 use client::control::{Rpc, request_id};
 use std::time::Duration;
 
@@ -61,12 +61,7 @@ impl Command {
             Command::DiscardRecord { key } => {
                 let change = context.destructive_change(&format!("discard the record {key}"), &key)?;
                 let request = v1::NameRequest { name: key, request_id: request_id() };
-                job::finish(
-                    &change,
-                    "backup.discard-record/1",
-                    change.send(request, Rpc::discard_record).await?,
-                )
-                .await
+                job::run(&change, "backup.discard-record/1", request, Rpc::discard_record).await
             }
             Command::Policy(command) => command.run(context).await,
         }
@@ -79,42 +74,6 @@ struct Limit {
     /// [default: that of the repository]
     #[arg(long, value_name = "RATE", value_parser = access::rate)]
     bwlimit: Option<u64>,
-}
-
-/// Each option skips the periods that the options above it already cover.
-#[derive(clap::Args, Clone, Copy, Debug)]
-struct Keep {
-    /// Keep the N most recent backups.
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    keep_last: u32,
-    /// Keep the last backup of each of N hours.
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    keep_hourly: u32,
-    /// Keep the last backup of each of N days.
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    keep_daily: u32,
-    /// Keep the last backup of each of N weeks. Weeks start on Monday.
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    keep_weekly: u32,
-    /// Keep the last backup of each of N months.
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    keep_monthly: u32,
-    /// Keep the last backup of each of N years.
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    keep_yearly: u32,
-}
-
-impl Keep {
-    fn retention(self) -> Retention {
-        Retention {
-            last: self.keep_last,
-            hourly: self.keep_hourly,
-            daily: self.keep_daily,
-            weekly: self.keep_weekly,
-            monthly: self.keep_monthly,
-            yearly: self.keep_yearly,
-        }
-    }
 }
 
 /// Back up volumes or snapshots now.
@@ -176,7 +135,7 @@ impl Create {
             bwlimit,
             request_id: request_id(),
         };
-        self.waiting.finish(&change, "backup.create/1", change.send(request, Rpc::start_backup).await?).await
+        self.waiting.run(&change, "backup.create/1", request, Rpc::start_backup).await
     }
 }
 

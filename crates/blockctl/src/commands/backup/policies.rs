@@ -5,6 +5,7 @@ use super::listing::describe_drill;
 use super::repositories::when;
 use super::{Keep, Limit};
 use crate::commands::job::{self, Waiting};
+use crate::commands::retention::describe_retention;
 use crate::context::Context;
 use crate::error::{ErrorCode, Failure, Result};
 use crate::output::{Output, ago, count, details, list, table, text_if};
@@ -55,24 +56,13 @@ impl Command {
             Command::Run { policy: name, waiting } => {
                 let change = context.change(&format!("run backup policy {name}"))?;
                 let request = v1::NameRequest { name, request_id: request_id() };
-                waiting
-                    .finish(
-                        &change,
-                        "backup.policy.run/1",
-                        change.send(request, Rpc::run_backup_policy).await?,
-                    )
-                    .await
+                waiting.run(&change, "backup.policy.run/1", request, Rpc::run_backup_policy).await
             }
             Command::Delete { policy: name } => {
                 fetch(&context.control()?, &name).await?;
                 let change = context.destructive_change(&format!("delete backup policy {name}"), &name)?;
                 let request = v1::NameRequest { name, request_id: request_id() };
-                job::finish(
-                    &change,
-                    "backup.policy.delete/1",
-                    change.send(request, Rpc::delete_backup_policy).await?,
-                )
-                .await
+                job::run(&change, "backup.policy.delete/1", request, Rpc::delete_backup_policy).await
             }
         }
     }
@@ -171,24 +161,8 @@ impl Create {
         };
         let request =
             v1::SetBackupPolicyRequest { spec: Some(spec), replace: self.replace, request_id: request_id() };
-        job::finish(&change, "backup.policy.create/2", change.send(request, Rpc::set_backup_policy).await?)
-            .await
+        job::run(&change, "backup.policy.create/2", request, Rpc::set_backup_policy).await
     }
-}
-
-fn describe_retention(keep: Option<v1::Retention>) -> String {
-    let v1::Retention { last, hourly, daily, weekly, monthly, yearly } = keep.unwrap_or_default();
-    let rules = [
-        ("last", last),
-        ("hourly", hourly),
-        ("daily", daily),
-        ("weekly", weekly),
-        ("monthly", monthly),
-        ("yearly", yearly),
-    ];
-    list(&Vec::from_iter(
-        rules.iter().filter(|(_, number)| *number > 0).map(|(rule, number)| format!("{rule} {number}")),
-    ))
 }
 
 async fn fetch(control: &Control, name: &str) -> Result<v1::BackupPolicy> {

@@ -66,12 +66,7 @@ impl Command {
                     format!("forget repository {name} and its key, without which its backups cannot be read");
                 let change = context.destructive_change(&action, &name)?;
                 let request = v1::NameRequest { name, request_id: request_id() };
-                job::finish(
-                    &change,
-                    "repository.remove/1",
-                    change.send(request, Rpc::remove_repository).await?,
-                )
-                .await
+                job::run(&change, "repository.remove/1", request, Rpc::remove_repository).await
             }
         }
     }
@@ -120,8 +115,7 @@ impl Add {
             bwlimit,
             request_id: request_id(),
         };
-        let Output { json, mut text, .. } =
-            job::finish(&change, "", change.send(request, Rpc::add_repository).await?).await?;
+        let Output { json, mut text, .. } = job::run(&change, "", request, Rpc::add_repository).await?;
         if let Some(key) = &new_key {
             text += &format!("\nIts key is:\n\n    {key}\n\n");
             text += "Store the key outside this cluster now. If the cluster is lost, no backup can be read without it.";
@@ -160,7 +154,7 @@ impl Set {
             bwlimit: self.bwlimit,
             request_id: request_id(),
         };
-        job::finish(&change, "repository.set/1", change.send(request, Rpc::set_repository).await?).await
+        job::run(&change, "repository.set/1", request, Rpc::set_repository).await
     }
 }
 

@@ -69,9 +69,7 @@ impl Restore {
             bwlimit: self.limit.bwlimit,
             request_id: request_id(),
         };
-        self.waiting
-            .finish(&change, "backup.restore/2", change.send(request, Rpc::start_restore).await?)
-            .await
+        self.waiting.run(&change, "backup.restore/2", request, Rpc::start_restore).await
     }
 
     async fn write_file(&self, context: &Context, path: &Path) -> Result<Output> {
@@ -127,6 +125,6 @@ impl Drill {
             bwlimit: self.limit.bwlimit,
             request_id: request_id(),
         };
-        self.waiting.finish(&change, "backup.drill/2", change.send(request, Rpc::start_drill).await?).await
+        self.waiting.run(&change, "backup.drill/2", request, Rpc::start_drill).await
     }
 }

@@ -68,7 +68,7 @@ pub async fn metads(context: &Context) -> Result<Output> {
 pub async fn promote(context: &Context, id: u64) -> Result<Output> {
     let change = context.change(&format!("make metad {id} a voter"))?.with_timeout(PROMOTE_TIMEOUT);
     change.send(v1::AddMetadRequest { id, address: String::new() }, Rpc::add_metad).await?;
-    Ok(change.report(Output::message("cluster.promote/1", format!("Metad {id} is a voter"))))
+    Ok(change.done("cluster.promote/1", format!("Metad {id} is a voter")))
 }
 
 /// Replace the cluster's certificate authority.

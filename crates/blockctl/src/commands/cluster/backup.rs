@@ -309,10 +309,7 @@ impl RecoverFromDrives {
 }
 
 /// Imports keys into a cluster that has just been recovered, and gets its feature level only a moment later.
-async fn import_keys(
-    control: &Control,
-    export: v1::KeyExport,
-) -> std::result::Result<v1::KeysImported, ControlError> {
+async fn import_keys(control: &Control, export: v1::KeyExport) -> Result<v1::KeysImported, ControlError> {
     let (control, start) = (key::for_rewrapping(control), Instant::now());
     loop {
         match control.call(export.clone(), Rpc::import_keys).await {
@@ -343,7 +340,7 @@ fn confirm_cluster_id(context: &Context, id: &str) -> Result<()> {
 
 const WARNING: &str = "(the previous metads must never be started again)";
 
-fn parse_cluster_id(text: &str) -> std::result::Result<[u8; 16], &'static str> {
+fn parse_cluster_id(text: &str) -> Result<[u8; 16], &'static str> {
     hex::FromHex::from_hex(text).ok().filter(|id| *id != [0; 16]).ok_or("expected 32 hexadecimal digits")
 }
 

@@ -111,7 +111,7 @@ impl Command {
                 let action = format!("remove metad {id} from the cluster");
                 let change = context.destructive_change(&action, &id.to_string())?;
                 change.send(v1::RemoveMetadRequest { id, demote: false }, Rpc::remove_metad).await?;
-                Ok(change.report(Output::message("cluster.leave/1", format!("Removed metad {id}"))))
+                Ok(change.done("cluster.leave/1", format!("Removed metad {id}")))
             }
             Command::Status { watch } => status::run(context, watch).await,
             Command::Versions => versions::run(context).await,
@@ -142,7 +142,7 @@ async fn set_addresses(context: &Context, metads: Vec<(u64, String)>) -> Result<
     let request = v1::SetMetadAddressesRequest { members: metads.into_iter().map(member).collect() };
     let change = Change::new(control, &format!("move {}", list(&moves)), context.dry_run);
     change.send(request, Rpc::set_metad_addresses).await?;
-    Ok(change.report(Output::message("cluster.set-address/1", format!("Moved {}", list(&moves)))))
+    Ok(change.done("cluster.set-address/1", format!("Moved {}", list(&moves))))
 }
 
 #[derive(clap::Subcommand, Debug)]

@@ -63,10 +63,7 @@ impl Discard {
             context.destructive_change(&format!("permanently erase found volume {found}"), &found)?;
         let request = v1::DiscardFoundRequest { branch, request_id: request_id() };
         change.send(request, Rpc::discard_found).await?;
-        Ok(change.report(Output::message(
-            "cluster.discard/1",
-            format!("Discarded {found}; its replicas are being erased"),
-        )))
+        Ok(change.done("cluster.discard/1", format!("Discarded {found}; its replicas are being erased")))
     }
 }
 

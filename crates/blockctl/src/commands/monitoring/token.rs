@@ -35,7 +35,7 @@ impl Command {
                 let change = context.change(&format!("revoke token {name}"))?;
                 let request = v1::RevokeApiTokenRequest { name: name.clone(), request_id: request_id() };
                 change.send(request, Rpc::revoke_api_token).await?;
-                Ok(change.report(Output::message("token.revoke/1", format!("Revoked token {name}"))))
+                Ok(change.done("token.revoke/1", format!("Revoked token {name}")))
             }
         }
     }

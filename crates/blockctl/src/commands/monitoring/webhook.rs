@@ -55,7 +55,7 @@ impl Command {
                 let change = context.change("remove the webhook")?;
                 let request = v1::SetWebhookRequest { url: String::new(), request_id: request_id() };
                 change.send(request, Rpc::set_webhook).await?;
-                Ok(change.report(Output::message("webhook.remove/1", "Removed the webhook".into())))
+                Ok(change.done("webhook.remove/1", "Removed the webhook".into()))
             }
         }
     }

@@ -68,12 +68,7 @@ impl Command {
             Command::Rule(RuleCommand::Delete { name }) => {
                 let change = context.change(&format!("delete rule {name}"))?;
                 let request = v1::NameRequest { name, request_id: request_id() };
-                job::finish(
-                    &change,
-                    "lifecycle.rule.delete/1",
-                    change.send(request, Rpc::delete_lifecycle_rule).await?,
-                )
-                .await
+                job::run(&change, "lifecycle.rule.delete/1", request, Rpc::delete_lifecycle_rule).await
             }
             Command::Run(args) => args.run(context).await,
             Command::Events { limit } => events(&context.control()?, limit).await,
@@ -149,8 +144,7 @@ impl Set {
             false => context.change(&action)?,
         };
         let request = v1::SetLifecycleRuleRequest { rule: Some(rule.to_api(name)), request_id: request_id() };
-        job::finish(&change, "lifecycle.rule.set/1", change.send(request, Rpc::set_lifecycle_rule).await?)
-            .await
+        job::run(&change, "lifecycle.rule.set/1", request, Rpc::set_lifecycle_rule).await
     }
 }
 
@@ -159,12 +153,7 @@ async fn enable(context: &Context, name: String, enabled: bool) -> Result<Output
     let verb = if enabled { "enable" } else { "disable" };
     let change = context.change(&format!("{verb} rule {name}"))?;
     let request = v1::EnableLifecycleRuleRequest { name, enabled, request_id: request_id() };
-    job::finish(
-        &change,
-        &format!("lifecycle.rule.{verb}/1"),
-        change.send(request, Rpc::enable_lifecycle_rule).await?,
-    )
-    .await
+    job::run(&change, &format!("lifecycle.rule.{verb}/1"), request, Rpc::enable_lifecycle_rule).await
 }
 
 async fn list_rules(control: &Control) -> Result<Output> {
@@ -207,10 +196,7 @@ impl Run {
             return Err(Failure::usage("--rule and --in are only for a dry run", "add --dry-run"));
         }
         let request = v1::ActionRequest { request_id: request_id() };
-        let run = self
-            .waiting
-            .finish(&change, "lifecycle.run/1", change.send(request, Rpc::run_lifecycle).await?)
-            .await?;
+        let run = self.waiting.run(&change, "lifecycle.run/1", request, Rpc::run_lifecycle).await?;
         if self.waiting.no_wait {
             return Ok(run);
         }
@@ -269,9 +255,5 @@ async fn events(control: &Control, limit: usize) -> Result<Output> {
     };
 
     let text = table(&["NUMBER", "TIME", "SEVERITY", "EVENT"], events.iter().map(row));
-    Ok(Output::new(
-        "lifecycle.events/1",
-        json!({"events": Value::from_iter(events.iter().map(schema::json::of))}),
-        text,
-    ))
+    Ok(Output::new("lifecycle.events/1", schema::json::of(&v1::Events { events: events.to_vec() }), text))
 }

@@ -66,7 +66,7 @@ impl Command {
             Command::Unset { tier } => {
                 let change = context.change(&format!("unset the {tier} tier"))?;
                 let request = v1::UnsetTierRequest { tier: tier.to_api().into(), request_id: request_id() };
-                job::finish(&change, "tier.unset/1", change.send(request, Rpc::unset_tier).await?).await
+                job::run(&change, "tier.unset/1", request, Rpc::unset_tier).await
             }
             Command::List { volumes: false } => list_tiers(&context.control()?).await,
             Command::List { volumes: true } => list_volumes(&context.control()?).await,
@@ -74,7 +74,7 @@ impl Command {
                 let change = context.change(&format!("move volume {name} to the {tier} tier"))?;
                 let request =
                     v1::MoveToTierRequest { name, tier: tier.to_api().into(), request_id: request_id() };
-                waiting.finish(&change, "tier.move/2", change.send(request, Rpc::move_to_tier).await?).await
+                waiting.run(&change, "tier.move/2", request, Rpc::move_to_tier).await
             }
             Command::Recall { volume: name, abandon, waiting } => {
                 let change = match abandon {
@@ -83,9 +83,7 @@ impl Command {
                     false => context.change(&format!("recall volume {name}"))?,
                 };
                 let request = v1::RecallVolumeRequest { name, abandon, request_id: request_id() };
-                waiting
-                    .finish(&change, "tier.recall/2", change.send(request, Rpc::recall_volume).await?)
-                    .await
+                waiting.run(&change, "tier.recall/2", request, Rpc::recall_volume).await
             }
         }
     }
@@ -134,7 +132,7 @@ impl Set {
             cost_per_gb: self.cost_per_gb,
             request_id: request_id(),
         };
-        job::finish(&change, "tier.set/1", change.send(request, Rpc::set_tier).await?).await
+        job::run(&change, "tier.set/1", request, Rpc::set_tier).await
     }
 }
 

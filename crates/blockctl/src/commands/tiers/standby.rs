@@ -114,7 +114,7 @@ impl Add {
             interval_ms: self.interval.map(values::millis),
             request_id: request_id(),
         };
-        self.waiting.finish(&change, "standby.add/2", change.send(request, Rpc::add_standbys).await?).await
+        self.waiting.run(&change, "standby.add/2", request, Rpc::add_standbys).await
     }
 }
 
@@ -126,7 +126,7 @@ async fn sync(context: &Context, names: &[String], waiting: Waiting) -> Result<O
     let names = if names.is_empty() { &["*".into()] } else { names };
     let change = context.change(&format!("update the standbys {}", list(names)))?;
     let request = v1::StandbysRequest { names: names.to_vec(), request_id: request_id() };
-    waiting.finish(&change, "standby.sync/1", change.send(request, Rpc::sync_standbys).await?).await
+    waiting.run(&change, "standby.sync/1", request, Rpc::sync_standbys).await
 }
 
 /// Fail over: take standbys over from the other cluster, and make them writable.
@@ -174,16 +174,14 @@ impl Promote {
         };
         let change = context.destructive_change(&format!("make {objects} writable, {consequence}"), &word)?;
         let request = v1::PromoteStandbysRequest { names, offline, latest, request_id: request_id() };
-        self.waiting
-            .finish(&change, "standby.promote/1", change.send(request, Rpc::promote_standbys).await?)
-            .await
+        self.waiting.run(&change, "standby.promote/1", request, Rpc::promote_standbys).await
     }
 }
 
 async fn remove(context: &Context, names: &[String]) -> Result<Output> {
     let change = context.change(&format!("stop updating {}", list(names)))?;
     let request = v1::StandbysRequest { names: names.to_vec(), request_id: request_id() };
-    job::finish(&change, "standby.remove/2", change.send(request, Rpc::remove_standbys).await?).await
+    job::run(&change, "standby.remove/2", request, Rpc::remove_standbys).await
 }
 
 async fn list_standbys(control: &Control) -> Result<Output> {

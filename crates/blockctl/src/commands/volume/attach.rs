@@ -43,14 +43,8 @@ impl Attach {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let mut blockd = BlockdDevicesClient::new(self.node.connect(context).await?);
         let Some(volume) = self.volume else {
-            return Ok(format_list(
-                &blockd
-                    .list_vhost_user(v1::ListVhostUserRequest {})
-                    .await
-                    .map_err(local::failure)?
-                    .into_inner()
-                    .exports,
-            ));
+            let listed = blockd.list_vhost_user(v1::ListVhostUserRequest {}).await.map_err(local::failure)?;
+            return Ok(format_list(&listed.get_ref().exports));
         };
         let action = format!("create a vhost-user-blk socket for volume {volume}");
         let request = v1::AttachVhostUserRequest {

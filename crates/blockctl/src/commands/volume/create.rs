@@ -167,7 +167,7 @@ pub struct CloneVolume {
 }
 
 /// Parses the source of a clone. The snapshot name is empty if the source is a volume.
-fn parse_source(text: &str) -> std::result::Result<SnapshotName, &'static str> {
+fn parse_source(text: &str) -> Result<SnapshotName, &'static str> {
     if text.contains('@') { text.parse() } else { Ok(SnapshotName::new(text, "")) }
 }
 

@@ -33,7 +33,7 @@ impl Grant {
         let change = context.change(&format!("grant {object}"))?;
         let request = v1::GrantVolumeRequest { name: volume, user, read_only, request_id: request_id() };
         change.send(request, Rpc::grant_volume).await?;
-        Ok(change.report(Output::message("volume.grant/1", format!("Granted {object}"))))
+        Ok(change.done("volume.grant/1", format!("Granted {object}")))
     }
 }
 
@@ -56,7 +56,7 @@ impl Revoke {
         let change = context.change(&format!("revoke {object}"))?;
         let request = v1::RevokeVolumeRequest { name: volume, user, request_id: request_id() };
         change.send(request, Rpc::revoke_volume).await?;
-        Ok(change.report(Output::message("volume.revoke/1", format!("Revoked {object}"))))
+        Ok(change.done("volume.revoke/1", format!("Revoked {object}")))
     }
 }
 
@@ -78,6 +78,6 @@ impl Unpublish {
         let request =
             v1::UnpublishVolumeRequest { name: self.volume, host: String::new(), request_id: request_id() };
         change.send(request, Rpc::unpublish_volume).await?;
-        Ok(change.report(Output::message("volume.unpublish/1", format!("Unpublished {object}"))))
+        Ok(change.done("volume.unpublish/1", format!("Unpublished {object}")))
     }
 }

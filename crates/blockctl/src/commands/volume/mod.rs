@@ -130,7 +130,7 @@ impl Rename {
         let change = context.change(&format!("rename {object}"))?;
         let request = v1::RenameVolumeRequest { name: volume, to: new_name, request_id: request_id() };
         change.send(request, Rpc::rename_volume).await?;
-        Ok(change.report(Output::message("volume.rename/1", format!("Renamed {object}"))))
+        Ok(change.done("volume.rename/1", format!("Renamed {object}")))
     }
 }
 
@@ -216,7 +216,7 @@ pub struct Quota {
 /// A number or `none`. The alias keeps clap from treating the argument as optional.
 type Limit = Option<u32>;
 
-fn parse_limit(text: &str) -> std::result::Result<Limit, &'static str> {
+fn parse_limit(text: &str) -> Result<Limit, &'static str> {
     if text == "none" { Ok(None) } else { text.parse().map(Some).map_err(|_| "expected a number or none") }
 }
 
@@ -228,7 +228,7 @@ impl Quota {
         let change = context.change(&format!("set {outcome}"))?;
         let request = v1::SetQuotaRequest { name: volume, snapshots, manual_only, request_id: request_id() };
         change.send(request, Rpc::set_quota).await?;
-        Ok(change.report(Output::message("volume.quota/1", format!("Set {outcome}"))))
+        Ok(change.done("volume.quota/1", format!("Set {outcome}")))
     }
 }
 
@@ -256,6 +256,6 @@ impl AcceptLoss {
         let request = v1::AcceptLossRequest { name: volume.clone(), reason, request_id: request_id() };
         change.send(request, Rpc::accept_loss).await?;
         let message = format!("Gave up the unflushed writes of volume {volume}; it can now be attached");
-        Ok(change.report(Output::message("volume.accept-loss/1", message)))
+        Ok(change.done("volume.accept-loss/1", message))
     }
 }

@@ -331,7 +331,7 @@ async fn restore_backup(change: &Change, repository: &str, point: &Point, name: 
         request_id: request_id(),
         ..Default::default()
     };
-    job::finish(change, "", change.send(request, Rpc::start_restore).await?).await.map(drop)
+    job::run(change, "", request, Rpc::start_restore).await.map(drop)
 }
 
 /// Reads and compares all replicas of a volume, and returns the report.

@@ -76,7 +76,7 @@ struct NewSize {
     relative: bool,
 }
 
-fn parse_new_size(text: &str) -> std::result::Result<NewSize, ParseError> {
+fn parse_new_size(text: &str) -> Result<NewSize, ParseError> {
     let increment = text.strip_prefix('+');
     Ok(NewSize { bytes: parse_size(increment.unwrap_or(text))?, relative: increment.is_some() })
 }

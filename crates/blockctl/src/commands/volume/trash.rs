@@ -100,7 +100,7 @@ impl Restore {
         let to = self.new_name.unwrap_or_default();
         let request = v1::RestoreVolumeRequest { name: self.volume, to, request_id: request_id() };
         change.send(request, Rpc::restore_volume).await?;
-        Ok(change.report(Output::message("volume.restore/1", format!("Restored {object}"))))
+        Ok(change.done("volume.restore/1", format!("Restored {object}")))
     }
 }
 
@@ -118,7 +118,7 @@ impl Purge {
         let change = context.destructive_change(&format!("permanently erase {object}"), &self.volume)?;
         let request = v1::PurgeVolumeRequest { name: self.volume, request_id: request_id() };
         change.send(request, Rpc::purge_volume).await?;
-        Ok(change.report(Output::message("volume.purge/1", format!("Erased {object}"))))
+        Ok(change.done("volume.purge/1", format!("Erased {object}")))
     }
 }
 

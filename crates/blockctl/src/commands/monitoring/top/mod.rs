@@ -14,7 +14,6 @@ use crate::context::Context;
 use crate::error::{Failure, Result};
 use crate::output::{Format, Output};
 use crate::watch;
-use api::telemetry::REPORT_INTERVAL;
 use clap::ValueEnum;
 use client::control::Control;
 use crossterm::event::{Event, KeyCode, KeyEvent, KeyModifiers};
@@ -82,7 +81,7 @@ impl Top {
         }
         let overview = Source::new(control).fetch().await?;
         let views = self.view.as_ref().map_or(View::value_variants(), std::slice::from_ref);
-        Ok(Output::new("top/1", overview.to_json(self.sort), layout::report(&overview, views, self.sort)))
+        Ok(Output::new("top/2", overview.to_json(self.sort), layout::report(&overview, views, self.sort)))
     }
 }
 
@@ -133,7 +132,7 @@ async fn run_live(control: Control, mut state: State) -> Result<Output> {
     let mut source = Source::new(control);
     let mut requests = std::pin::pin!(async {
         while sender.send(source.fetch().await).await.is_ok() {
-            tokio::time::sleep(REPORT_INTERVAL).await;
+            tokio::time::sleep(watch::INTERVAL).await;
         }
     });
     loop {

@@ -7,6 +7,7 @@ use crate::error::Result;
 use crate::output::{drive_id, list, text_if};
 use api::v1::{self, IoRates};
 use client::control::{Control, Rpc};
+use client::follow::Follower;
 use proto::control::health::STALL_AFTER;
 use proto::text::format_size;
 use serde_json::{Value, json};
@@ -22,6 +23,7 @@ const STALLED_MS: u64 = 1000;
 /// Fetches overviews.
 pub struct Source {
     control: Control,
+    samples: Follower<v1::ClusterSample>,
     volumes: Rc<[v1::VolumeSummary]>,
     /// When `volumes` was fetched, and the number of the latest event at that time.
     listed: Option<(Instant, u64)>,
@@ -29,11 +31,13 @@ pub struct Source {
 
 impl Source {
     pub fn new(control: Control) -> Source {
-        Source { control, volumes: Rc::default(), listed: None }
+        Source { control, samples: Follower::default(), volumes: Rc::default(), listed: None }
     }
 
     pub async fn fetch(&mut self) -> Result<Overview> {
-        let sample = self.control.call(v1::SampleRequest {}, Rpc::sample).await?;
+        let samples = self.samples.skip_backlog();
+        let sample =
+            samples.next(&self.control, v1::SampleRequest {}, Rpc::watch_samples, Rpc::sample).await?;
         if self
             .listed
             .is_none_or(|(at, event)| at.elapsed() >= VOLUMES_LIFETIME || event != sample.last_event)
@@ -201,8 +205,8 @@ impl Overview {
             "time_ms": sample.time_ms, "health": status.health().as_str_name(),
             "io": sample.io.as_ref().map(schema::json::of), "capacity": sample.capacity.as_ref().map(schema::json::of),
             "volumes": array(sorted(&self.volumes(), sort, volume_row, volume_json)),
-            "nodes": array(sorted(&sample.nodes, sort, node_row, node_json)),
-            "drives": array(sorted(&sample.drives, sort, drive_row, drive_json)),
+            "nodes": array(sorted(&sample.nodes, sort, node_row, schema::json::of)),
+            "drives": array(sorted(&sample.drives, sort, drive_row, schema::json::of)),
         })
     }
 }
@@ -273,17 +277,6 @@ fn node_row(sample: &v1::NodeSample) -> Row {
     }
 }
 
-fn node_json(sample: &v1::NodeSample) -> Value {
-    let node = sample.node.clone().unwrap_or_default();
-    let [received, sent] = traffic(sample).map(|rate| sample.reporting.then_some(rate));
-    json!({
-        "name": node.name, "state": node_state(&node), "capacity_bytes": node.capacity, "used_bytes": node.used,
-        "io": sample.io.as_ref().map(schema::json::of), "received_bytes_per_second": received,
-        "sent_bytes_per_second": sent, "cpu_cores": sample.reporting.then_some(sample.cpu_cores),
-        "memory_bytes": sample.reporting.then_some(sample.memory_bytes),
-    })
-}
-
 fn drive_row(sample: &v1::DriveSample) -> Row {
     let drive = sample.drive.clone().unwrap_or_default();
     let wear = sample.health.as_ref().and_then(|health| health.wear_ratio);
@@ -298,13 +291,4 @@ fn drive_row(sample: &v1::DriveSample) -> Row {
         oldest_request_ms: 0,
         used: drive.used as f64 / drive.capacity.max(1) as f64,
     }
-}
-
-fn drive_json(sample: &v1::DriveSample) -> Value {
-    let drive = sample.drive.clone().unwrap_or_default();
-    json!({
-        "id": drive_id(drive.id), "node": drive.node_name, "path": drive.path, "state": drive.state().to_string(),
-        "capacity_bytes": drive.capacity, "used_bytes": drive.used, "io": sample.io.as_ref().map(schema::json::of),
-        "wear_ratio": sample.health.as_ref().and_then(|health| health.wear_ratio),
-    })
 }
