@@ -1,5 +1,6 @@
 //! `cargo xtask bench backups`: the speed of a backup and a restore, compared with `nbdcopy` in the same run.
 
+use super::lab::FILL;
 use super::latency::{Limits, timed};
 use anyhow::Result;
 use e2e::{Host, Run, prerequisites, qemu};
@@ -14,7 +15,7 @@ pub fn run() -> Result<()> {
     cluster.command("repository add r").arg(cluster.path("repo")).run()?;
     cluster.create_volume("v", &format!("{SIZE_MIB}MiB"))?;
     // Without this option, fio repeats its buffers and the repository stores each of them once.
-    cluster.fio("n1", "v", &format!("{} --refill_buffers", super::fill_options(SIZE_MIB)))?.finish()?;
+    cluster.fio("n1", "v", &format!("{FILL} --refill_buffers"))?.finish()?;
     cluster.ctl("snapshot create v@s")?;
     let nbdcopy = |from: &str, to: &str| cluster.program("nbdcopy").args(["--flush", from, to]).run();
     let erase = |volume: &str| {

@@ -3,12 +3,14 @@
 //! The guest runs a cluster of one node with its drive in memory, and this host's `qemu-img`. Emulation slows
 //! everything down by a factor that is not uniform, so only large differences between the paths mean anything.
 
-use super::{JOBS, KERNEL_NBD, QEMU_NBD, QemuBench, UBLK, title};
-use crate::bench::compare::{Contender, Options, Sample, Series, interleave};
+use super::qemu_bench;
+use crate::bench::results::{Sample, sample};
+use crate::bench::scenario::Job;
 use anyhow::Result;
-use e2e::{Json, Run, binaries, eventually};
+use e2e::{Json, Run, binaries, eventually, prerequisites};
 use guests::{Init, Machine, Vm};
-use std::cell::RefCell;
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
@@ -25,29 +27,35 @@ const QEMU_IMG: &str = "/opt/ld-linux-x86-64.so.2 --library-path /opt /opt/qemu-
 const VOLUME_MIB: u64 = 8;
 const RETRY_SECS: u64 = 300;
 
-pub fn measure(options: &Options) -> Result<Vec<Series>> {
-    let machine = Machine::new(Init::Shell)?.memory_mib(2048);
-    let mut vm = machine.boot(&[])?;
-    // With fixed addresses, the emulator translates the code of qemu-img only once.
-    vm.sh("echo 0 > /proc/sys/kernel/randomize_va_space")?;
-    install(&mut vm, &binaries::optimized()?)?;
-    eprintln!("Starting a cluster in the guest");
-    let targets = create_targets(&mut vm)?;
-    let vm = RefCell::new(vm);
-    let qemu_img = |target: &str, args: &str| vm.borrow_mut().sh(&format!("{QEMU_IMG} {args} '{target}'"));
+pub struct Guest<'a> {
+    vm: Vm<'a>,
+    targets: BTreeMap<&'static str, String>,
+}
 
-    let mut jobs = Vec::new();
-    for (write, depth) in JOBS {
-        eprintln!("Measuring {}", title((write, depth)));
-        let job = QemuBench::calibrate(write, depth, options.secs(), |args| qemu_img(&targets[0].1, args))?;
-        let contenders = targets.iter().map(|(name, target)| {
-            let run = || job.run(|args| qemu_img(target, args));
-            Contender::new(name, move || Ok(Sample { iops: run()?.iops, ..Sample::default() }))
-        });
-        jobs.push(interleave(options.rounds(3), contenders.collect())?);
+impl<'a> Guest<'a> {
+    /// Boots the guest. `slot` receives its machine, which must outlive it.
+    pub fn start(slot: &'a OnceCell<Machine>) -> Result<Guest<'a>> {
+        prerequisites::require(&["qemu-img"])?;
+        let machine = Machine::new(Init::Shell)?.memory_mib(2048);
+        let mut vm = slot.get_or_init(|| machine).boot(&[])?;
+        // With fixed addresses, the emulator translates the code of qemu-img only once.
+        vm.sh("echo 0 > /proc/sys/kernel/randomize_va_space")?;
+        install(&mut vm, &binaries::optimized()?)?;
+        eprintln!("Starting a cluster in the guest");
+        let targets = create_targets(&mut vm)?;
+        Ok(Guest { vm, targets })
     }
-    vm.into_inner().quit()?;
-    Ok(jobs)
+
+    /// Runs a job on the volume `direct`, `nbd` or `ublk`.
+    pub fn run(&mut self, volume: &str, job: &Job) -> Result<Sample> {
+        let mut qemu_img = |args: &str| self.vm.sh(&format!("{QEMU_IMG} {args} '{}'", self.targets[volume]));
+        let requests = qemu_bench::calibrate(job, &mut qemu_img)?;
+        Ok(sample([("iops", qemu_bench::run(job, requests, qemu_img)?.iops)]))
+    }
+
+    pub fn quit(self) -> Result<()> {
+        self.vm.quit()
+    }
 }
 
 /// Copies blockd's programs to the guest, and `qemu-img` with its libraries.
@@ -62,8 +70,8 @@ fn install(vm: &mut Vm, bin_dir: &Path) -> Result<()> {
     vm.sh(&format!("tar xf {archive} -C /; sync")).map(drop)
 }
 
-/// Starts the cluster, and returns the name of each contender with the path or URI of its filled volume.
-fn create_targets(vm: &mut Vm) -> Result<Vec<(&'static str, String)>> {
+/// Starts the cluster, and returns the path or URI of each filled volume.
+fn create_targets(vm: &mut Vm) -> Result<BTreeMap<&'static str, String>> {
     vm.sh("ip link set lo up; mkdir -p /dev/shm; mount -t tmpfs shm /dev/shm; modprobe -a nbd ublk_drv")?;
     vm.sh(&format!("printf %s '{SYSTEMCTL}' > /usr/bin/systemctl; truncate -s 1G /dev/shm/drive"))?;
     // Under emulation, the daemons can run out of time to start or to open a volume.
@@ -72,8 +80,8 @@ fn create_targets(vm: &mut Vm) -> Result<Vec<(&'static str, String)>> {
     let socket = format!("--socket {ROOT}/run/blockd/admin.sock");
     retry(format!("/root/blockctl cluster init --address 127.0.0.1 --node-name n1 --root {ROOT}"))?;
     retry(format!("{blockctl} drive add /dev/shm/drive {socket}"))?;
-    let mut targets = Vec::new();
-    for (name, method) in [(QEMU_NBD, None), (KERNEL_NBD, Some("nbd")), (UBLK, Some("ublk"))] {
+    let mut targets = BTreeMap::new();
+    for method in [None, Some("nbd"), Some("ublk")] {
         let volume = method.unwrap_or("direct");
         let mut target = format!("nbd+unix:///{volume}?socket={ROOT}/run/blockd/nbd.sock");
         retry(format!("{blockctl} volume create {volume} --size {VOLUME_MIB}MiB"))?;
@@ -83,7 +91,7 @@ fn create_targets(vm: &mut Vm) -> Result<Vec<(&'static str, String)>> {
                 retry(format!("{blockctl} volume map {volume} --method {method} --no-scan {socket}"))?;
             target = serde_json::from_str::<serde_json::Value>(&mapped)?.string("device")?.into();
         }
-        targets.push((name, target));
+        targets.insert(volume, target);
     }
     Ok(targets)
 }

@@ -1,9 +1,10 @@
-//! Measures the CPU time of the cluster and of unrelated processes, from `/proc`.
+//! Measures the CPU time and the drive writes of a job, and the load of unrelated processes, from `/proc`.
 
+use crate::bench::results::{Sample, sample};
 use anyhow::{Context, Result};
-use e2e::Cluster;
 use e2e::fio::Stats;
 use std::fs;
+use std::time::Instant;
 
 /// The unit of times in `/proc/PID/stat`. `USER_HZ` is 100 on all supported architectures.
 const TICK_US: u64 = 10_000;
@@ -46,27 +47,62 @@ impl CpuTimes {
     }
 }
 
-/// The results of a fio job and the CPU usage during it.
-pub struct Measurement {
-    pub stats: Stats,
-    /// The CPU time of all blockd processes per request, in microseconds.
-    pub blockd_us_per_io: f64,
-    /// The share of all cores that unrelated processes used, from 0 to 1.
-    pub unrelated_load: f64,
+/// Measures what a job costs a set of processes.
+pub struct Meter {
+    /// The processes whose CPU time and writes count.
+    pub daemons: Vec<u32>,
+    /// All processes of the benchmark, including those of the other systems.
+    pub related: Vec<u32>,
 }
 
-/// Runs a fio job and measures the CPU usage during it.
-pub fn measure(cluster: &Cluster, job: impl FnOnce() -> Result<Stats>) -> Result<Measurement> {
-    let (blockds, all) = (cluster.pids(Some("blockd"))?, cluster.pids(None)?);
-    let before = CpuTimes::now(&blockds, &all)?;
-    let stats = job()?;
-    let used = CpuTimes::now(&blockds, &all)?.since(before);
-    let available_us = stats.runtime.as_secs_f64() * 1e6 * std::thread::available_parallelism()?.get() as f64;
-    Ok(Measurement {
-        stats,
-        blockd_us_per_io: used.measured as f64 / stats.ios.max(1) as f64,
-        unrelated_load: used.unrelated as f64 / available_us,
-    })
+impl Meter {
+    /// Runs a job, and counts nothing after its end.
+    pub fn run(&self, job: impl FnOnce() -> Result<Stats>) -> Result<Sample> {
+        self.run_and_settle(job, || Ok(()))
+    }
+
+    /// Runs a job, and also counts the work that the daemons do until `settle` returns.
+    pub fn run_and_settle(
+        &self,
+        job: impl FnOnce() -> Result<Stats>,
+        settle: impl FnOnce() -> Result<()>,
+    ) -> Result<Sample> {
+        let cpu = || CpuTimes::now(&self.daemons, &self.related);
+        let (written, start, started) = (self.written_bytes()?, cpu()?, Instant::now());
+        let stats = job()?;
+        let (during, elapsed) = (cpu()?.since(start), started.elapsed());
+        settle()?;
+        let per_io = |times: CpuTimes| times.measured as f64 / stats.ios.max(1) as f64;
+        let available_us = elapsed.as_secs_f64() * 1e6 * std::thread::available_parallelism()?.get() as f64;
+        let mut figures = sample([
+            ("ios", stats.ios as f64),
+            ("iops", stats.iops),
+            ("p50_us", stats.p50_us),
+            ("p99_us", stats.p99_us),
+            ("unrelated_load", during.unrelated as f64 / available_us),
+        ]);
+        if !self.daemons.is_empty() {
+            figures.extend(sample([
+                ("cpu_us", per_io(during)),
+                ("settled_cpu_us", per_io(cpu()?.since(start))),
+                ("written", (self.written_bytes()? - written) as f64 / stats.bytes.max(1) as f64),
+            ]));
+        }
+        Ok(figures)
+    }
+
+    /// Returns the kernel's count of the bytes that the daemons have sent to block devices.
+    pub fn written_bytes(&self) -> Result<u64> {
+        self.daemons.iter().map(|pid| io_counter(*pid, "write_bytes")).sum()
+    }
+}
+
+/// Returns a counter of `/proc/PID/io`.
+pub fn io_counter(pid: u32, name: &str) -> Result<u64> {
+    let path = format!("/proc/{pid}/io");
+    let counters = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
+    let value = counters.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": ")?.parse().ok());
+    value.with_context(|| format!("{path} lacks {name}"))
 }
 
 /// One process's CPU times in microseconds.

@@ -56,6 +56,7 @@ impl Ceph {
     pub fn installed_version() -> Result<Option<String>> {
         let has_engine = Command::new("fio").arg("--enghelp").run()?.lines().any(|line| line.trim() == "rbd");
         if !has_engine || prerequisites::missing_packages(&PROGRAMS).is_some() {
+            println!("Ceph is left out. To include it, run: apt-get install ceph-mon ceph-osd ceph-common");
             return Ok(None);
         }
         Ok(Command::new("ceph-osd").arg("--version").run()?.split_whitespace().nth(2).map(String::from))

@@ -1,0 +1,242 @@
+//! Starts the cluster of a [`Layout`], and carries out [`Step`]s on it.
+
+use crate::bench::scenario::{Layout, Step};
+use anyhow::{Result, ensure};
+use e2e::{Cluster, Host, Json, Run, qemu, wait_until};
+use rand::{Rng, SeedableRng};
+use rand_xoshiro::Xoshiro256PlusPlus;
+use std::fs::File;
+use std::io::{Read, Write};
+use std::os::unix::fs::symlink;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+/// The fio options that write a whole volume once.
+pub const FILL: &str = "--rw=write --bs=1m --iodepth=8";
+pub const RAW_FILE: &str = "baseline.raw";
+/// The factor by which `--quick` shrinks drives and volumes.
+const QUICK_DIVISOR: u64 = 8;
+/// The number of threads that create and attach volumes.
+const CREATORS: usize = 8;
+
+pub struct Subject {
+    pub cluster: Cluster,
+    pub volume_mib: u64,
+    /// The volumes of [`Step::Busy`].
+    pub busy: Vec<String>,
+    /// The device that has replaced the raw file.
+    pub raw_device: Option<LoopDevice>,
+    is_previous: bool,
+    /// One idle connection for each attached volume.
+    guests: Vec<UnixStream>,
+}
+
+impl Subject {
+    /// `previous` is the directory of an earlier build, which then runs instead of the host's.
+    pub fn start(host: &Host, previous: Option<&Path>, layout: &Layout, quick: bool) -> Result<Subject> {
+        let divisor = if quick && !layout.fixed_size { QUICK_DIVISOR } else { 1 };
+        let host = host.with_binaries(previous.unwrap_or(host.bin_dir()));
+        let mut builder =
+            host.cluster(layout.nodes).drive_size(&format!("{}MiB", layout.drive_mib / divisor));
+        if let Some(shards) = layout.shards {
+            builder = builder.shards(shards);
+        }
+        if layout.sparse_zeroes {
+            builder = builder.sparse_zeroes();
+        }
+        let mut subject = Subject {
+            cluster: builder.start()?,
+            volume_mib: layout.volume_mib / divisor,
+            busy: Vec::new(),
+            raw_device: None,
+            is_previous: previous.is_some(),
+            guests: Vec::new(),
+        };
+        subject.apply(&layout.setup)?;
+        Ok(subject)
+    }
+
+    /// Carries out the steps, and leaves the journals empty.
+    pub fn apply(&mut self, steps: &[Step]) -> Result<()> {
+        steps.iter().try_for_each(|step| self.step(step))?;
+        wait_for_writeback(&self.cluster)
+    }
+
+    fn step(&mut self, step: &Step) -> Result<()> {
+        let cluster = &self.cluster;
+        let size = |mib: &Option<u64>| mib.unwrap_or(self.volume_mib);
+        match step {
+            Step::Ctl(args) => drop(cluster.ctl(args)?),
+            Step::Volume { name, mib, options } => {
+                create_filled(cluster, name, size(mib), options.as_deref().unwrap_or_default())?
+            }
+            Step::Attach(volume) => self.guests.push(attach(cluster, "n1", volume)?),
+            Step::Guests { count, mib, nodes } => {
+                self.guests.extend(create_guests(cluster, *count, size(mib), *nodes)?)
+            }
+            Step::Busy(count) => {
+                self.busy = (1..=*count).map(|number| format!("v{number}")).collect();
+                cluster.fio_on_each("n1", &self.busy, FILL)?.finish()?;
+            }
+            Step::Zero(volume) => {
+                let gibs = 0..cluster.show(volume)?.uint("size_bytes")? >> 30;
+                let writes = Vec::from_iter(gibs.map(|gib| format!("write -z {gib}G 1G")));
+                qemu::io(&cluster.uri("n1", volume), &writes)?;
+            }
+            Step::Snapshots { volume, twin, count } => {
+                for number in 0..*count {
+                    self.modify(volume, number)?;
+                    self.modify(twin, number)?;
+                    cluster.ctl(&format!("snapshot create {volume}@s{number}"))?;
+                }
+            }
+            Step::Clones(depth) => {
+                for level in 1..=*depth {
+                    let clone = format!("level{level}");
+                    cluster.ctl(&format!("volume clone level{} {clone}", level - 1))?;
+                    cluster.wait(&clone, "healthy")?;
+                    self.modify(&clone, level)?;
+                }
+            }
+            Step::SecondDrives => add_second_drives(cluster)?,
+            Step::FillDrives(percent) => fill_drives(cluster, *percent)?,
+            Step::RawFile => {
+                File::create(cluster.path(RAW_FILE))?.set_len(self.volume_mib << 20)?;
+                cluster.fio_on_file(RAW_FILE, FILL)?.finish()?;
+            }
+            Step::LoopDevices => {
+                self.raw_device = Some(LoopDevice::replace(&cluster.path(RAW_FILE))?);
+                use_block_devices(cluster, !self.is_previous)?;
+            }
+            Step::Tls(encrypt) => cluster.set_encryption(*encrypt)?,
+            Step::Restart(key, value) => {
+                cluster.nodes().iter().try_for_each(|node| cluster.restart_with(node, key, value))?
+            }
+        }
+        if matches!(step, Step::Tls(_) | Step::Restart(..)) {
+            cluster.volumes()?.iter().try_for_each(|volume| cluster.wait(volume, "healthy"))?;
+        }
+        Ok(())
+    }
+
+    /// Writes to 60 random extents, a third of them completely and the others in part.
+    fn modify(&self, volume: &str, seed: u64) -> Result<()> {
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let writes = ["64k", "8k", "8k"].into_iter().cycle().take(60).map(|len| {
+            let offset = rng.random_range(0..self.volume_mib * 16) << 16;
+            format!("write -P {} {offset} {len}", 1 + seed % 250)
+        });
+        qemu::io(&self.cluster.uri("n1", volume), &Vec::from_iter(writes))
+    }
+}
+
+/// Waits until the journals are at most 1 % full, so that a job does not pay for the writes of the last one.
+pub fn wait_for_writeback(cluster: &Cluster) -> Result<()> {
+    wait_until("the journals to drain", 120, || {
+        Ok(cluster.metric("blockd_drive_journal_used_bytes")? * 100
+            <= cluster.metric("blockd_drive_journal_bytes")?)
+    })
+}
+
+fn create_filled(cluster: &Cluster, volume: &str, mib: u64, options: &str) -> Result<()> {
+    cluster.create_volume(volume, &format!("{mib}MiB {options}"))?;
+    cluster.fio("n1", volume, FILL)?.finish().map(drop)
+}
+
+fn create_guests(cluster: &Cluster, count: usize, mib: u64, nodes: usize) -> Result<Vec<UnixStream>> {
+    let create = |number: usize| {
+        cluster.ctl(&format!("volume create v{number} --size {mib}MiB"))?;
+        attach(cluster, &format!("n{}", 1 + (number - 1) % nodes), &format!("v{number}"))
+    };
+    // A few volumes are created in order, so that every run places them on the same drives and shards.
+    let creators = count.div_ceil(CREATORS).min(CREATORS);
+    let create_part = |first| Vec::from_iter((first..=count).step_by(creators).map(create));
+    std::thread::scope(|scope| {
+        let threads = Vec::from_iter((1..=creators).map(|first| scope.spawn(move || create_part(first))));
+        threads.into_iter().flat_map(|thread| thread.join().expect("the thread does not panic")).collect()
+    })
+}
+
+/// Opens a volume with a minimal NBD handshake. The volume stays attached until the socket is dropped.
+fn attach(cluster: &Cluster, node: &str, volume: &str) -> Result<UnixStream> {
+    const FIXED_NEWSTYLE_AND_NO_ZEROES: u32 = 3;
+    const NBD_OPT_EXPORT_NAME: u32 = 1;
+    let mut socket = UnixStream::connect(cluster.nbd_socket(node))?;
+    socket.set_read_timeout(Some(Duration::from_secs(10)))?;
+    let (mut greeting, mut size_and_flags) = ([0; 18], [0; 10]);
+    socket.read_exact(&mut greeting)?;
+    let request = [
+        &FIXED_NEWSTYLE_AND_NO_ZEROES.to_be_bytes()[..],
+        b"IHAVEOPT",
+        &NBD_OPT_EXPORT_NAME.to_be_bytes(),
+        &u32::try_from(volume.len())?.to_be_bytes(),
+        volume.as_bytes(),
+    ];
+    socket.write_all(&request.concat())?;
+    socket.read_exact(&mut size_and_flags)?;
+    Ok(socket)
+}
+
+fn add_second_drives(cluster: &Cluster) -> Result<()> {
+    for node in cluster.nodes() {
+        let path = cluster.drive_path(&node).with_file_name("drive1");
+        File::create(&path)?.set_len(cluster.drive_path(&node).metadata()?.len())?;
+        cluster.ctl(&format!("drive add {} --node {node} --yes", path.display()))?;
+    }
+    wait_until("all drives to be up", 60, || {
+        Ok(cluster.json("drive list")?.strings("drives", "state")? == vec!["up"; 2 * cluster.nodes().len()])
+    })
+}
+
+fn fill_drives(cluster: &Cluster, percent: u64) -> Result<()> {
+    let used = || {
+        wait_for_writeback(cluster)?;
+        e2e::settled(|| cluster.json("drive list")?.uint("drives/0/used_bytes"))
+    };
+    let wanted = cluster.json("drive list")?.uint("drives/0/capacity_bytes")? / 100 * percent;
+    create_filled(cluster, "filler", (wanted - used()?).div_ceil(1 << 20), "")?;
+    ensure!(used()? >= wanted, "the drives are less than {percent} % full");
+    Ok(())
+}
+
+/// A loop device. The kernel removes it when nothing has it open any more, even if this process is killed.
+pub struct LoopDevice {
+    path: String,
+    _open: File,
+}
+
+impl LoopDevice {
+    /// Replaces a file with a link to a loop device that has the file's contents.
+    fn replace(file: &Path) -> Result<LoopDevice> {
+        let output = Command::new("losetup").words("--find --show --direct-io=on").arg(file).run()?;
+        let device = LoopDevice { _open: File::open(output.trim())?, path: output.trim().into() };
+        Command::new("losetup").arg("--detach").arg(&device.path).run()?;
+        std::fs::remove_file(file)?;
+        symlink(&device.path, file)?;
+        Ok(device)
+    }
+}
+
+/// Moves a cluster's drives to loop devices, because a file cannot be declared as protected against power loss. With
+/// `declare`, they are declared as protected.
+fn use_block_devices(cluster: &Cluster, declare: bool) -> Result<()> {
+    // blockd accepts only links in udev's directory, which has none for loop devices.
+    const STABLE_NAMES: &str = "/dev/disk/by-id";
+    let mut links = Vec::new();
+    for node in cluster.nodes() {
+        cluster.signal(&node, "TERM")?;
+        let device = LoopDevice::replace(&cluster.drive_path(&node))?;
+        if declare {
+            std::fs::create_dir_all(STABLE_NAMES)?;
+            let link = tempfile::Builder::new().make_in(STABLE_NAMES, |link| symlink(&device.path, link))?;
+            cluster.edit_config(&node, "", &format!("power_loss_protected = [{:?}]\n", link.path()))?;
+            links.push(link);
+        }
+        cluster.start(&node)?;
+    }
+    cluster.wait("v", "healthy")?;
+    ensure!(!declare || cluster.metric("blockd_drive_write_through")? == 3, "a drive is not write-through");
+    Ok(())
+}
