@@ -1,6 +1,6 @@
 //! Fuzz targets for the on-disk format. Most of them damage a valid drive image as the input directs.
 
-use crate::split_prefix;
+use crate::input::split_prefix;
 use bench::{Bench, SIZE, medium, params};
 use proto::limits::BLOCK;
 use proto::message::{BlockState, Reply, Request, View};

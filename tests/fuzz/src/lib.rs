@@ -7,6 +7,7 @@
 #![warn(missing_docs)]
 
 mod drive;
+mod input;
 mod nbd_peers;
 mod text;
 mod tls;
@@ -39,12 +40,4 @@ pub const TARGETS: &[Target] = &[
 #[must_use]
 pub fn target(name: &str) -> Option<fn(&[u8])> {
     TARGETS.iter().find(|(n, _)| *n == name).map(|(_, f)| *f)
-}
-
-/// Splits off the first `N` bytes, padding them with zeroes if the input is shorter.
-fn split_prefix<const N: usize>(data: &[u8]) -> ([u8; N], &[u8]) {
-    let mut first = [0; N];
-    let (a, rest) = data.split_at(N.min(data.len()));
-    first[..a.len()].copy_from_slice(a);
-    (first, rest)
 }

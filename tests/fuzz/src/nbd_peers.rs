@@ -1,6 +1,6 @@
 //! Fuzz targets for the NBD server and client, each of which receives arbitrary bytes from its peer.
 
-use crate::split_prefix;
+use crate::input::split_prefix;
 use nbd::Server;
 use nbd::client::{Client, Command, Event, Goal, Options};
 use nbd::memory::{MemoryBackend, MemoryDisk};

@@ -5,7 +5,7 @@ use meta::Setting;
 
 /// Passes the text to the parser that the first byte selects.
 pub fn parsers(data: &[u8]) {
-    let ([which], data) = crate::split_prefix(data);
+    let ([which], data) = crate::input::split_prefix(data);
     let Ok(text) = std::str::from_utf8(data) else { return };
     match which % 5 {
         0 => {

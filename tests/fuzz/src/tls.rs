@@ -3,7 +3,7 @@
 //! Random bytes would never pass the authentication. The input is therefore a script for the peer, which encrypts and
 //! decrypts with rustls's ciphers. A model of RFC 8446 predicts the result of each record.
 
-use crate::split_prefix;
+use crate::input::split_prefix;
 use blockd::net::records::{HEADER_LEN, KeySchedule, PLAINTEXT_MAX, Records, record_len};
 use pki::rustls::client::{ClientConnectionData, UnbufferedClientConnection};
 use pki::rustls::crypto::CryptoProvider;

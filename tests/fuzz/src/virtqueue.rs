@@ -1,6 +1,6 @@
 //! The fuzz target for virtqueues: a guest that writes arbitrary bytes to its memory while the device works.
 
-use crate::split_prefix;
+use crate::input::split_prefix;
 use proto::limits::{BLOCK, SECTOR};
 use virtio::driver::Driver;
 use virtio::{Disk, Memory, Next, Queue, Request};
