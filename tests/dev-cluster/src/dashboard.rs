@@ -1,9 +1,9 @@
 //! The address of a development cluster's dashboard, and the token that logs in to it.
 
+use crate::error::{Result, io_error, read_optional};
 use crate::layout::{Daemon, DevCluster};
 use crate::lifecycle::{POLL_INTERVAL, probe_metad};
 use crate::process::{Process, ProcessState};
-use crate::{Result, io_error, read_optional};
 use api::v1;
 use client::control::{Control, ControlError, Rpc, request_id};
 use proto::ErrorCode;

@@ -1,6 +1,6 @@
 //! Gives each [`DevError`] its code, cause and remedy.
 
-use crate::DevError;
+use crate::error::DevError;
 use proto::error::{ErrorCode, Failure};
 use proto::exit;
 

@@ -12,7 +12,7 @@
 //! hooks/          The hooks of the backup daemons. `dev up` does not create it.
 //! ```
 
-use crate::{DevError, Result, SOCKET_PATH_MAX, io_error, read_optional};
+use crate::error::{DevError, Result, SOCKET_PATH_MAX, io_error, read_optional};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fmt;

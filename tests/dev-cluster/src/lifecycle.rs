@@ -1,8 +1,8 @@
 //! Starting, signalling and stopping the daemons of an existing cluster, and waiting until they are ready.
 
+use crate::error::{DevError, Result, io_error};
 use crate::layout::{Daemon, DevCluster, Role};
 use crate::process::{Process, ProcessState, Signal, Spawned, kill_child};
-use crate::{DevError, Result, io_error};
 use api::v1;
 use api::v1::blockd_admin_client::BlockdAdminClient;
 use client::control::{self, Control, LocalRpc, Rpc};

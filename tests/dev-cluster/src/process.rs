@@ -2,8 +2,8 @@
 //!
 //! Each daemon's directory has a `pid` file that holds the PID and start time of its most recent process.
 
+use crate::error::{DevError, Result, io_error, read_optional};
 use crate::layout::{Daemon, DevCluster};
-use crate::{DevError, Result, io_error, read_optional};
 use rustix::process::{Pid, PidfdFlags, Signal as RawSignal, pidfd_open, pidfd_send_signal};
 use std::fs::File;
 use std::os::unix::process::CommandExt;

@@ -4,10 +4,10 @@
 //! up. After SIGKILL, the marker file lets `dev down --wipe` do so.
 
 use crate::dashboard::ensure_token;
+use crate::error::{DevError, Result, io_error};
 use crate::layout::{ClusterInfo, CreationMarker, Daemon, DevCluster, Role};
 use crate::lifecycle::{POLL_INTERVAL, READY_TIMEOUT, start, wait_for_metads, wait_for_nodes};
 use crate::process::{Spawned, kill_child, sibling_program};
-use crate::{DevError, Result, io_error};
 use api::v1;
 use client::control::{Control, LocalRpc, Rpc, call_local, request_id};
 use proto::limits::{JOURNAL_DIVISOR, JOURNAL_MAX, JOURNAL_MIN};
