@@ -1,10 +1,10 @@
 //! Sets up and controls the cluster's processes: three metads and one blockd per node, each in its node's
 //! network namespace.
 
-use crate::Options;
 use crate::faults::corruption::corrupt;
 use crate::faults::network::{address, command_on};
 use crate::faults::plan::{METADS, Process, TargetState, forgetful, machine};
+use crate::options::{Options, skip};
 use crate::rng::Rng;
 use anyhow::{Context, Result, bail};
 use proto::limits::BLOCK;
@@ -235,7 +235,7 @@ impl Cluster {
         let nodes = options.nodes;
         let disks = disks(binaries, dir, nodes)?;
         if disks.is_empty() {
-            crate::skip(&format!("power cuts are plain kills: {NEEDS}"));
+            skip(&format!("power cuts are plain kills: {NEEDS}"));
         }
         let handle = ClusterHandle {
             binaries: binaries.into(),

@@ -9,6 +9,7 @@ mod binaries;
 mod cluster;
 mod faults;
 mod history;
+mod options;
 mod report;
 mod rng;
 mod run;
@@ -18,70 +19,8 @@ mod workload;
 
 use anyhow::{Context, Result};
 use clap::Parser;
-use proto::limits::SHARDS_MAX;
-use std::path::PathBuf;
+use options::{EXIT_ERROR, EXIT_SKIPPED, Options};
 use std::process::ExitCode;
-
-/// The exit code if an anomaly was found.
-const EXIT_ANOMALY: u8 = 1;
-/// The exit code if the test could not be carried out.
-const EXIT_ERROR: u8 = 2;
-/// The exit code if namespaces cannot be created.
-const EXIT_SKIPPED: u8 = 3;
-
-/// Inject faults into a cluster of real processes and check what its clients observed
-#[derive(Parser, Clone, Debug)]
-pub struct Options {
-    /// Duration of fault injection, in minutes
-    #[arg(long, default_value_t = 5, conflicts_with = "seconds")]
-    minutes: u64,
-    /// Duration of fault injection, in seconds
-    #[arg(long)]
-    seconds: Option<u64>,
-    /// Seed for the fault plan and the guests' requests
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
-    /// Number of nodes
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(4..=50))]
-    nodes: u32,
-    /// Highest number of shards per node. Each start of a blockd draws its number from 1 to this
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=i64::from(SHARDS_MAX)))]
-    shards: u8,
-    /// Use the programs in this directory instead of building them
-    #[arg(long, value_name = "DIR")]
-    binaries: Option<PathBuf>,
-    /// Build and use optimized programs
-    #[arg(long)]
-    release: bool,
-    /// Directory for the history, faults, logs and report (default: target/jepsen-like/seed-SEED)
-    #[arg(long, value_name = "DIR")]
-    out: Option<PathBuf>,
-    /// Only check a saved history file
-    #[arg(long, value_name = "FILE")]
-    judge: Option<PathBuf>,
-    /// Only print the fault plan of the seed
-    #[arg(long)]
-    plan: bool,
-    /// The cluster's directory. Set when the program reruns itself inside the sandbox.
-    #[arg(long, hide = true)]
-    inside: Option<PathBuf>,
-}
-
-impl Options {
-    fn length_ms(&self) -> u64 {
-        self.seconds.unwrap_or(self.minutes * 60) * 1_000
-    }
-}
-
-/// Announces that a part of the test is left out.
-///
-/// # Panics
-///
-/// Panics if the environment variable `CI` is `true`, because continuous integration must not skip anything.
-fn skip(reason: &str) {
-    assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "cannot skip with CI=true: {reason}");
-    eprintln!("SKIPPED: {reason}");
-}
 
 fn main() -> ExitCode {
     match start(Options::parse()) {

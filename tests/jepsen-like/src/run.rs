@@ -5,7 +5,8 @@ use crate::cluster::{Cluster, ClusterHandle};
 use crate::faults::nemesis::{ExecutedFault, Nemesis};
 use crate::faults::network::Network;
 use crate::faults::{full, plan};
-use crate::history::{History, micros};
+use crate::history::{self, History, micros};
+use crate::options::{EXIT_ANOMALY, Options, skip};
 use crate::report::Report;
 use crate::rng::Rng;
 use crate::verdict::{Verdict, check_history};
@@ -14,7 +15,6 @@ use crate::workload::bank::Bank;
 use crate::workload::files::{self, Files};
 use crate::workload::guest::{CHUNK, CHUNKS, Guest, Pattern};
 use crate::workload::operator::{self, Operator};
-use crate::{EXIT_ANOMALY, Options, history};
 use anyhow::{Context, Result};
 use oracle::VolumeNumber;
 use std::path::Path;
@@ -209,7 +209,7 @@ impl<'a> TestRun<'a> {
             dir: dir.join("files"),
         };
         match files::missing() {
-            Some(why) => crate::skip(why),
+            Some(why) => skip(why),
             None => drop(scope.spawn(move || files.run())),
         }
         let operator = Operator {
