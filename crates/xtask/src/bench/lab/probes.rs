@@ -45,20 +45,25 @@ impl Turn<'_> {
 
     /// Measures a job and its writeback.
     fn with_writeback(&self, job: impl FnOnce() -> Result<Stats>) -> Result<Sample> {
-        self.meter.run_and_settle(job, || {
-            wait_for_writeback(self.cluster)?;
-            // The last percent of a journal is as much as a job at depth 1 writes.
-            let mut last = None;
-            wait_until("the writeback to end", 60, || {
-                let written = Some(self.meter.written_bytes()?);
-                Ok(std::mem::replace(&mut last, written) == written)
-            })
+        self.meter.run_and_settle(job, || self.settle())
+    }
+
+    /// Waits until the nodes have stopped writing to their drives.
+    fn settle(&self) -> Result<()> {
+        wait_for_writeback(self.cluster)?;
+        // The last percent of a journal is as much as a job at depth 1 writes.
+        let mut last = None;
+        wait_until("the writeback to end", 600, || {
+            let written = Some(self.meter.written_bytes()?);
+            Ok(std::mem::replace(&mut last, written) == written)
         })
     }
 
     /// Runs the job through fio's NBD client.
     pub fn fio(&self, warm_up: bool) -> Result<Sample> {
         let run = || self.start(0, self.job.secs)?.finish();
+        // The job must not pay for earlier work, such as merging a deleted snapshot.
+        self.settle()?;
         if warm_up {
             run()?;
         }
@@ -79,7 +84,7 @@ impl Turn<'_> {
         let qemu_img = |args: &str| self.cluster.program("qemu-img").words(args).arg(&uri).run();
         let requests = qemu_bench::calibrate(self.job, qemu_img)?;
         // The writeback of the calibration must not count.
-        self.with_writeback(|| Ok(Stats::default()))?;
+        self.settle()?;
         self.with_writeback(|| qemu_bench::run(self.job, requests, qemu_img))
     }
 
@@ -129,7 +134,7 @@ impl Turn<'_> {
             anyhow::Ok(counters)
         };
         let before = counters()?;
-        let mut sample = self.fio(false)?;
+        let mut sample = self.with_writeback(|| self.start(0, self.job.secs)?.finish())?;
         for (name, after) in counters()? {
             sample.insert(name.clone(), (after - before[&name]) / sample["ios"]);
         }
