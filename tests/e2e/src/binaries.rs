@@ -103,9 +103,10 @@ pub fn simulator_in(bin_dir: &Path) -> Command {
     sim
 }
 
-fn build(profile: &str, packages: &str) -> Result<PathBuf> {
+/// Builds the programs that cargo's options `packages` select, and returns their directory.
+pub fn build(profile: &str, packages: &str) -> Result<PathBuf> {
     cargo(&format!("build --bins --profile {profile} {packages}")).run_attached()?;
-    Ok(target_dir().join(profile))
+    Ok(target_dir().join(if profile == "dev" { "debug" } else { profile }))
 }
 
 /// A relative `BLOCKD_BIN_DIR` starts at the workspace root, because cargo runs tests in their package's

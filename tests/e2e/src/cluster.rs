@@ -1,13 +1,13 @@
 //! A development cluster in a temporary directory, controlled through `blockctl`.
 
-use crate::{Host, Json, Outcome, Run, eventually};
+use crate::{Host, Json, Outcome, Process, Run, eventually, files};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 /// How long [`Cluster::wait`] waits for a volume's state, in seconds.
@@ -72,9 +72,9 @@ impl ClusterBuilder {
             }
             None => work_dir.join("cluster"),
         };
-        let watchdog = start_watchdog(&self.host, &dir, &work_dir)?;
+        let _watchdog = start_watchdog(&self.host, &dir, &work_dir)?;
         let cluster =
-            Cluster { host: self.host, nodes: self.nodes, dir, work_dir, watchdog, succeeded: false };
+            Cluster { host: self.host, nodes: self.nodes, dir, work_dir, _watchdog, succeeded: false };
         let mut up =
             cluster.command(&format!("dev up --nodes {} --drive-size {}", self.nodes, self.drive_size));
         if self.sparse_zeroes {
@@ -89,13 +89,13 @@ impl ClusterBuilder {
 
 /// Starts a shell that removes the cluster if this process dies without running destructors, as on Ctrl-C.
 /// The shell notices the death as the end of its standard input.
-fn start_watchdog(host: &Host, dir: &Path, work_dir: &Path) -> Result<Child> {
+fn start_watchdog(host: &Host, dir: &Path, work_dir: &Path) -> Result<Process> {
     let script = r#"read -r line; "$0" --dir "$1" dev down --wipe --yes; rm -rf "$2""#;
     let mut shell = Command::new("sh");
     shell.args(["-c", script]).arg(host.bin_dir().join("blockctl")).arg(dir).arg(work_dir);
     // In a process group of its own, the shell does not receive the terminal's signals.
     shell.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-    shell.spawn().context("cannot start `sh`")
+    shell.start_uncaptured()
 }
 
 /// A running cluster with the metads `m1` to `m3` and the nodes `n1`, `n2` and so on.
@@ -110,7 +110,7 @@ pub struct Cluster {
     nodes: u32,
     dir: PathBuf,
     work_dir: PathBuf,
-    watchdog: Child,
+    _watchdog: Process,
     succeeded: bool,
 }
 
@@ -232,11 +232,7 @@ impl Cluster {
 
     /// Sets the number of shards that a node runs from its next start on.
     pub fn set_shards(&self, node: &str, count: u8) -> Result<()> {
-        let path = self.dir.join(node).join("blockd.toml");
-        let text = std::fs::read_to_string(&path)?;
-        let others: String =
-            text.split_inclusive('\n').filter(|line| !line.starts_with("shards =")).collect();
-        Ok(std::fs::write(path, format!("shards = {count}\n{others}"))?)
+        files::set_key(&self.dir.join(node).join("blockd.toml"), "shards", count)
     }
 
     /// Returns a metric with the label `shard`, such as `blockd_shard_cpu_seconds_total`, by the shard's index.
@@ -349,12 +345,10 @@ impl Cluster {
     fn save_logs(&self) {
         let backups = (1..=self.nodes).map(|number| format!("b{number}"));
         for daemon in ["m1", "m2", "m3"].map(String::from).into_iter().chain(self.nodes()).chain(backups) {
-            let Ok(log) = std::fs::read(self.dir.join(&daemon).join("log")) else { continue };
-            let text = String::from_utf8_lossy(&log);
-            let lines: Vec<&str> = text.lines().collect();
-            let tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
-            eprintln!("--- end of the log of {daemon} ---\n{tail}");
-            let _ = std::fs::write(self.path(&format!("daemon-{daemon}.log")), &log);
+            let copy = self.path(&format!("daemon-{daemon}.log"));
+            if std::fs::copy(self.dir.join(&daemon).join("log"), &copy).is_ok() {
+                eprintln!("--- end of the log of {daemon} ---\n{}", files::tail(&copy, LOG_TAIL_LINES));
+            }
         }
         eprintln!("The daemons' full logs are in {}", self.work_dir.display());
     }
@@ -377,7 +371,5 @@ impl Drop for Cluster {
                 let _ = std::fs::remove_dir_all(&self.work_dir);
             }
         }
-        let _ = self.watchdog.kill();
-        let _ = self.watchdog.wait();
     }
 }

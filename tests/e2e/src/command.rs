@@ -14,6 +14,9 @@ pub trait Run {
     /// Starts the program in the background and captures its output.
     fn start(&mut self) -> Result<Process>;
 
+    /// Starts the program in the background, with the input and output that the caller has chosen.
+    fn start_uncaptured(&mut self) -> Result<Process>;
+
     /// Runs the program with its output going to this process's. Fails unless the program succeeds.
     fn run_attached(&mut self) -> Result<()>;
 
@@ -34,8 +37,12 @@ impl Run for Command {
     }
 
     fn start(&mut self) -> Result<Process> {
+        self.stdout(Stdio::piped()).stderr(Stdio::piped()).start_uncaptured()
+    }
+
+    fn start_uncaptured(&mut self) -> Result<Process> {
         let command = command_line(self);
-        let child = self.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        let child = self.spawn();
         Ok(Process { child: Some(child.with_context(|| format!("cannot start `{command}`"))?), command })
     }
 
@@ -73,14 +80,24 @@ impl Process {
         self.child.as_mut().expect("only `wait` takes the child")
     }
 
+    /// Returns the process ID.
+    pub fn id(&self) -> u32 {
+        self.child.as_ref().expect("only `wait` takes the child").id()
+    }
+
+    /// Returns the exit status, or `None` if the process is still running.
+    pub fn status(&mut self) -> Result<Option<ExitStatus>> {
+        Ok(self.child().try_wait()?)
+    }
+
     /// Returns whether the process has not exited yet.
     pub fn is_running(&mut self) -> Result<bool> {
-        Ok(self.child().try_wait()?.is_none())
+        Ok(self.status()?.is_none())
     }
 
     /// Fails, showing the process's output, if it has exited.
     pub fn ensure_running(&mut self) -> Result<()> {
-        let Some(status) = self.child().try_wait()? else { return Ok(()) };
+        let Some(status) = self.status()? else { return Ok(()) };
         let stdout = self.child().stdout.take().map(std::io::read_to_string).transpose()?.unwrap_or_default();
         let stderr = self.child().stderr.take().map(std::io::read_to_string).transpose()?.unwrap_or_default();
         anyhow::bail!("`{}` exited early ({status})\n{stdout}{stderr}", self.command)
@@ -88,7 +105,7 @@ impl Process {
 
     /// Sends a signal to the process.
     pub fn signal(&mut self, signal: Signal) -> Result<()> {
-        send_signal(self.child().id(), signal)
+        send_signal(self.id(), signal)
     }
 
     /// Waits for the process to exit and returns its outcome, successful or not.

@@ -45,6 +45,7 @@ pub mod binaries;
 mod cluster;
 mod command;
 pub mod failover;
+pub mod files;
 pub mod fio;
 mod host;
 mod json;

@@ -1,6 +1,6 @@
 //! The TCP ports of a cluster's nodes, and their encryption.
 
-use crate::{Cluster, wait_until};
+use crate::{Cluster, files, wait_until};
 use anyhow::{Context, Result};
 use std::net::SocketAddr;
 
@@ -29,10 +29,7 @@ impl Cluster {
 
     /// Stops a node cleanly and starts it again, with `key` set to `value` in its configuration.
     pub fn restart_with(&self, node: &str, key: &str, value: &str) -> Result<()> {
-        let path = self.dir().join(node).join("blockd.toml");
-        let text = std::fs::read_to_string(&path)?;
-        let others = text.lines().filter(|line| line.split(' ').next() != Some(key));
-        std::fs::write(path, others.fold(format!("{key} = {value}\n"), |text, line| text + line + "\n"))?;
+        files::set_key(&self.dir().join(node).join("blockd.toml"), key, value)?;
         self.signal(node, "TERM")?;
         self.start(node)
     }

@@ -36,6 +36,7 @@ fn package_of(program: &str) -> &str {
         "nbdinfo" | "nbdcopy" => "libnbd-bin",
         "ip" | "tc" => "iproute2",
         "losetup" => "mount",
+        "unshare" | "nsenter" | "setpriv" => "util-linux",
         "prove" => "perl",
         "nft" => "nftables",
         "mke2fs" | "e2fsck" => "e2fsprogs",

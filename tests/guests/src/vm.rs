@@ -146,12 +146,7 @@ fn install_from_backports(packages: &str) -> Result<()> {
 
 /// Returns QEMU's messages and the end of the guest's console.
 fn logs(dir: &Path) -> String {
-    let tail = |name: &str| {
-        let text = fs::read(dir.join(name)).unwrap_or_default();
-        let text = String::from_utf8_lossy(&text);
-        let lines: Vec<&str> = text.lines().collect();
-        lines[lines.len().saturating_sub(CONSOLE_TAIL_LINES)..].join("\n")
-    };
+    let tail = |name: &str| e2e::files::tail(&dir.join(name), CONSOLE_TAIL_LINES);
     format!("--- QEMU ---\n{}\n--- end of the console ---\n{}\n---", tail("stderr"), tail("console"))
 }
 

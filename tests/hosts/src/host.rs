@@ -2,6 +2,7 @@
 
 use crate::{Lab, Release, cache};
 use anyhow::{Context, Result, ensure};
+use e2e::files::LoopDevice;
 use e2e::{Process, Run, eventually, wait_until};
 use serde_json::Value;
 use std::fs::{self, File};
@@ -28,17 +29,11 @@ ExecStop=ip link set host0 down
 WantedBy=multi-user.target
 ";
 
-/// A loop device. The kernel detaches it when the last descriptor is closed, however the test ends.
-struct Drive {
-    path: String,
-    _open: File,
-}
-
 /// A Debian host. Its files survive [`Host::kill`] and [`Host::boot`].
 pub struct Host<'lab> {
     lab: &'lab Lab,
     number: u8,
-    drives: Vec<Drive>,
+    drives: Vec<LoopDevice>,
     nspawn: Option<Process>,
     /// The id of the host's systemd in the lab's process namespace.
     init: String,
@@ -86,11 +81,9 @@ impl<'lab> Host<'lab> {
     pub fn add_drive(&mut self, serial: &str) -> Result<String> {
         let file = self.dir().join(serial);
         File::create_new(&file)?.set_len(DRIVE_SIZE)?;
-        let path = Command::new("losetup").words("--find --show").arg(&file).run()?.trim().to_owned();
-        let open = File::open(&path);
-        // Detaching a device that is open takes effect when it is closed.
-        Command::new("losetup").args(["--detach", &path]).run()?;
-        self.drives.push(Drive { path: path.clone(), _open: open? });
+        let drive = LoopDevice::new(&file, "")?;
+        let path = drive.path.clone();
+        self.drives.push(drive);
         Ok(path)
     }
 

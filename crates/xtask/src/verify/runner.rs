@@ -243,9 +243,7 @@ impl Runner<'_> {
         command.env("RUST_LIB_BACKTRACE", "0");
         let status = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).status()?;
 
-        let text = String::from_utf8_lossy(&std::fs::read(&path)?).into_owned();
-        let lines = Vec::from_iter(text.lines());
-        let tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
+        let tail = e2e::files::tail(&path, LOG_TAIL_LINES);
         let cause = if status.code() == Some(EXIT_TIMED_OUT) { "did not end in time" } else { "failed" };
         ensure!(status.success(), "{tail}\nThe test {cause}. Its whole output is in {}", path.display());
         Ok(())

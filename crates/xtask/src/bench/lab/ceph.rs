@@ -4,13 +4,13 @@
 //! The settings favour Ceph: there is no authentication, no encryption and no debug log, and the drives are written
 //! once beforehand so that the file system allocates nothing during a job.
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use e2e::fio::{Fio, Stats};
-use e2e::{Run, prerequisites};
+use e2e::{Process, Run, prerequisites};
 use std::fs;
 use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use tempfile::TempDir;
 
 const PROGRAMS: [&str; 6] = ["ceph", "ceph-mon", "ceph-osd", "monmaptool", "rbd", "setpriv"];
@@ -45,9 +45,9 @@ debug ms = 0/0
 /// A running cluster with the image `rbd/v`. Dropping it stops the daemons and removes their files.
 pub struct Ceph {
     /// The monitor, and then the OSDs.
-    daemons: Vec<Child>,
+    daemons: Vec<Process>,
     /// Removes the directory if this process is killed.
-    watchdog: Child,
+    _watchdog: Process,
     dir: TempDir,
 }
 
@@ -66,8 +66,8 @@ impl Ceph {
         let dir = tempfile::Builder::new().prefix("blockd-ceph-").tempdir()?;
         let mut watchdog = Command::new("sh");
         watchdog.args(["-c", r#"read -r line; sleep 1; rm -rf "$0""#]).arg(dir.path());
-        let watchdog = watchdog.process_group(0).stdin(Stdio::piped()).spawn()?;
-        let mut ceph = Ceph { daemons: Vec::new(), watchdog, dir };
+        let watchdog = watchdog.process_group(0).stdin(Stdio::piped()).start_uncaptured()?;
+        let mut ceph = Ceph { daemons: Vec::new(), _watchdog: watchdog, dir };
 
         let (path, monitor) = (ceph.dir.path().display(), TcpListener::bind("127.0.0.1:0")?.local_addr()?);
         let config = format!(
@@ -102,7 +102,7 @@ impl Ceph {
     }
 
     pub fn pids(&self) -> Vec<u32> {
-        self.daemons.iter().map(Child::id).collect()
+        self.daemons.iter().map(Process::id).collect()
     }
 
     /// Runs fio on the image, through librbd.
@@ -127,16 +127,7 @@ impl Ceph {
     fn spawn(&mut self, line: &str) -> Result<()> {
         let mut daemon = self.command("setpriv");
         daemon.words("--pdeathsig KILL").words(line).arg("-f").stdout(Stdio::null()).stderr(Stdio::null());
-        self.daemons.push(daemon.spawn().with_context(|| format!("cannot start `{line}`"))?);
+        self.daemons.push(daemon.start_uncaptured()?);
         Ok(())
-    }
-}
-
-impl Drop for Ceph {
-    fn drop(&mut self) {
-        for child in self.daemons.iter_mut().chain([&mut self.watchdog]) {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
     }
 }

@@ -2,7 +2,8 @@
 
 use crate::bench::scenario::{Layout, Step};
 use anyhow::{Result, ensure};
-use e2e::{Cluster, Host, Json, Run, qemu, wait_until};
+use e2e::files::LoopDevice;
+use e2e::{Cluster, Host, Json, qemu, wait_until};
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::fs::File;
@@ -10,7 +11,6 @@ use std::io::{Read, Write};
 use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 /// The fio options that write a whole volume once.
@@ -107,7 +107,7 @@ impl Subject {
                 cluster.fio_on_file(RAW_FILE, FILL)?.finish()?;
             }
             Step::LoopDevices => {
-                self.raw_device = Some(LoopDevice::replace(&cluster.path(RAW_FILE))?);
+                self.raw_device = Some(replace_with_device(&cluster.path(RAW_FILE))?);
                 use_block_devices(cluster, !self.is_previous)?;
             }
             Step::Tls(encrypt) => cluster.set_encryption(*encrypt)?,
@@ -201,22 +201,12 @@ fn fill_drives(cluster: &Cluster, percent: u64) -> Result<()> {
     Ok(())
 }
 
-/// A loop device. The kernel removes it when nothing has it open any more, even if this process is killed.
-pub struct LoopDevice {
-    path: String,
-    _open: File,
-}
-
-impl LoopDevice {
-    /// Replaces a file with a link to a loop device that has the file's contents.
-    fn replace(file: &Path) -> Result<LoopDevice> {
-        let output = Command::new("losetup").words("--find --show --direct-io=on").arg(file).run()?;
-        let device = LoopDevice { _open: File::open(output.trim())?, path: output.trim().into() };
-        Command::new("losetup").arg("--detach").arg(&device.path).run()?;
-        std::fs::remove_file(file)?;
-        symlink(&device.path, file)?;
-        Ok(device)
-    }
+/// Replaces a file with a link to a loop device that has the file's contents.
+fn replace_with_device(file: &Path) -> Result<LoopDevice> {
+    let device = LoopDevice::new(file, "--direct-io=on")?;
+    std::fs::remove_file(file)?;
+    symlink(&device.path, file)?;
+    Ok(device)
 }
 
 /// Moves a cluster's drives to loop devices, because a file cannot be declared as protected against power loss. With
@@ -227,7 +217,7 @@ fn use_block_devices(cluster: &Cluster, declare: bool) -> Result<()> {
     let mut links = Vec::new();
     for node in cluster.nodes() {
         cluster.signal(&node, "TERM")?;
-        let device = LoopDevice::replace(&cluster.drive_path(&node))?;
+        let device = replace_with_device(&cluster.drive_path(&node))?;
         if declare {
             std::fs::create_dir_all(STABLE_NAMES)?;
             let link = tempfile::Builder::new().make_in(STABLE_NAMES, |link| symlink(&device.path, link))?;
