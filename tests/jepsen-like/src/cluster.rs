@@ -6,17 +6,16 @@ use crate::faults::network::{address, command_on};
 use crate::faults::plan::{METADS, Process, TargetState, forgetful, machine};
 use crate::options::{Options, skip};
 use crate::rng::Rng;
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
+use e2e::{Json, Run, eventually, files};
 use proto::limits::BLOCK;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 /// The size of each drive, in bytes.
 const DRIVE_BYTES: u64 = 512 << 20;
@@ -28,7 +27,7 @@ const FORGETFUL: &str = "forgetful";
 /// Flushes are blocked for this long before a power cut.
 const FLUSH_HOLD: Duration = Duration::from_millis(200);
 /// The time allowed for a new daemon to become ready.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const READY_TIMEOUT_SECS: u64 = 60;
 /// The timeout of a command. It exceeds every wait that the commands themselves perform.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 /// The timeout of status queries on the nemesis's path, which must not delay the plan.
@@ -89,14 +88,10 @@ impl ClusterHandle {
     /// Corrupts guest data on a node's drive, and returns the number of corrupted blocks.
     pub fn corrupt(&self, node: u32, rng: &mut Rng) -> Result<u64> {
         let drive = self.drive(node);
-        let mut inspect = Command::new(self.binaries.join("blockd"));
-        let text = output(inspect.args(["inspect", "--force"]).arg(&drive), COMMAND_TIMEOUT)?;
-        let info: Value = serde_json::from_str(&text)?;
+        let mut inspect = limited(self.binaries.join("blockd"), COMMAND_TIMEOUT);
+        let info = inspect.words("inspect --force").arg(&drive).outcome()?.success()?.json()?;
         // Corrupt only the data zone, because most of the journal is never read again.
-        let start = info["superblock"]["layout"]["data_start"].as_u64();
-        let start =
-            start.with_context(|| format!("blockd inspect reported no layout for {}", drive.display()))?;
-        corrupt(&drive, start * BLOCK as u64, rng)
+        corrupt(&drive, info.uint("superblock/layout/data_start")? * BLOCK as u64, rng)
     }
 
     /// Returns the nodes that hold a replica of a volume's first chunk.
@@ -138,13 +133,12 @@ impl ClusterHandle {
     }
 
     fn ctl_within(&self, args: &[&str], timeout: Duration) -> Result<Value> {
-        let text = output(&mut self.command(args), timeout)?;
-        serde_json::from_str(&text).with_context(|| format!("not JSON: {text}"))
+        self.command(args, timeout).outcome()?.success()?.json()
     }
 
-    pub fn command(&self, args: &[&str]) -> Command {
+    pub fn command(&self, args: &[&str], timeout: Duration) -> Command {
         // Like an administrator's machine, this process is outside the nodes' namespaces and connects over TLS.
-        let mut c = Command::new(self.binaries.join("blockctl"));
+        let mut c = limited(self.binaries.join("blockctl"), timeout);
         c.args(["--yes", "--format", "json", "--config"])
             .arg(self.dir.join("admin/blockctl.toml"))
             .args(args);
@@ -154,51 +148,23 @@ impl ClusterHandle {
     /// Runs blockctl through the local socket of metad `n`, as soon as that responds.
     fn ctl_on(&self, n: u32, args: &[&str]) -> Result<Value> {
         let socket = std::path::absolute(self.process_dir(Process::Metad(n)).join("admin.sock"))?;
-        let text = until_ready(|| {
-            let mut c = Command::new(self.binaries.join("blockctl"));
-            output(c.args(["--format", "json", "--endpoint"]).arg(&socket).args(args), COMMAND_TIMEOUT)
-        })?;
-        serde_json::from_str(&text).with_context(|| format!("not JSON: {text}"))
+        let mut blockctl = limited(self.binaries.join("blockctl"), COMMAND_TIMEOUT);
+        blockctl.words("--format json --endpoint").arg(&socket).args(args);
+        eventually(READY_TIMEOUT_SECS, || blockctl.outcome()?.success())?.json()
     }
 
     fn token(&self, options: &[&str]) -> Result<String> {
         let response = self.ctl_on(1, &[&["cluster", "token"], options].concat())?;
-        Ok(response["token"].as_str().with_context(|| format!("no token: {response}"))?.to_owned())
+        Ok(response.string("token")?.to_owned())
     }
 }
 
-/// Runs a command and returns its standard output. The command is killed if it exceeds the timeout.
-pub fn output(c: &mut Command, timeout: Duration) -> Result<String> {
-    c.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = c.spawn().with_context(|| format!("{c:?}"))?;
-    let (stdout, errors) = (read_in_background(child.stdout.take()), read_in_background(child.stderr.take()));
-    let until = Instant::now() + timeout;
-    let status = loop {
-        if let Some(status) = child.try_wait()? {
-            break status;
-        }
-        if Instant::now() > until {
-            child.kill()?;
-            child.wait()?;
-            bail!("timed out after {} s: {c:?}", timeout.as_secs());
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    };
-    let [stdout, errors] = [stdout, errors].map(|t| t.join().unwrap_or_default());
-    if !status.success() {
-        bail!("{} {}", errors.trim(), stdout.trim());
-    }
-    Ok(stdout)
-}
-
-/// Drains a pipe in a separate thread, so that the child cannot block on it.
-fn read_in_background(pipe: Option<impl Read + Send + 'static>) -> JoinHandle<String> {
-    std::thread::spawn(move || {
-        let mut bytes = Vec::new();
-        // After a read error, return the output received so far.
-        let _ = pipe.map(|mut process| process.read_to_end(&mut bytes));
-        String::from_utf8_lossy(&bytes).into_owned()
-    })
+/// Returns a command whose program is killed if it exceeds the timeout.
+pub fn limited(program: impl AsRef<Path>, timeout: Duration) -> Command {
+    let mut command = Command::new("timeout");
+    command.words(&format!("--foreground --verbose --signal=KILL {}", timeout.as_secs_f64()));
+    command.arg(program.as_ref()).stdin(Stdio::null());
+    command
 }
 
 /// Mounts a `forgetful` file system for each node that supports power cuts. Returns none if FUSE is
@@ -220,7 +186,7 @@ fn metad(n: u32) -> String {
 /// The running daemons, which are killed on drop.
 pub struct Cluster {
     pub handle: ClusterHandle,
-    running: BTreeMap<Process, Child>,
+    running: BTreeMap<Process, e2e::Process>,
     stopped: BTreeSet<Process>,
     /// The drives that support power cuts, each with its node's boot count.
     disks: BTreeMap<u32, (Disk, u64)>,
@@ -287,13 +253,8 @@ impl Cluster {
     fn start(&mut self, process: Process) -> Result<()> {
         let dir = self.handle.process_dir(process);
         if let Process::Blockd(_) = process {
-            let (text, (max, rng)) = (std::fs::read_to_string(dir.join("config.toml"))?, &mut self.shards);
-            let others: String =
-                text.split_inclusive('\n').filter(|line| !line.starts_with("shards =")).collect();
-            std::fs::write(
-                dir.join("config.toml"),
-                format!("shards = {}\n{others}", 1 + rng.below((*max).into())),
-            )?;
+            let (max, rng) = &mut self.shards;
+            files::set_key(&dir.join("config.toml"), "shards", 1 + rng.below((*max).into()))?;
         }
         let log = File::options().create(true).append(true).open(dir.join("log"))?;
         let mut c = command_on(process.node());
@@ -305,7 +266,7 @@ impl Cluster {
             c.env("BLOCKD_TEST_BOOT_ID", format!("{boots:032x}"));
         }
         c.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        self.running.insert(process, c.spawn().context("nsenter")?);
+        self.running.insert(process, c.start_uncaptured()?);
         Ok(())
     }
 
@@ -330,7 +291,7 @@ impl Cluster {
         let drive = self.handle.drive(n);
         File::create_new(&drive)?.set_len(DRIVE_BYTES)?;
         let (drive, socket) = (drive.display().to_string(), dir.join("admin.sock").display().to_string());
-        until_ready(|| self.handle.ctl(&["drive", "add", &drive, "--socket", &socket]))?;
+        eventually(READY_TIMEOUT_SECS, || self.handle.ctl(&["drive", "add", &drive, "--socket", &socket]))?;
         Ok(())
     }
 
@@ -361,7 +322,7 @@ impl Cluster {
                     std::thread::sleep(FLUSH_HOLD);
                     // Freeze the process so that it cannot react to the cut. The caller kills it next.
                     if let Some(child) = self.running.get(&Process::Blockd(*n)) {
-                        signal(child, Signal::STOP)?;
+                        e2e::send_signal(child.id(), Signal::STOP)?;
                     }
                     lost.push(disk.off()?);
                 }
@@ -382,10 +343,8 @@ impl Cluster {
         let lost = self.power(&target.powered_off)?;
         for process in (1..=self.handle.nodes).flat_map(machine) {
             if target.dead.contains(&process) {
-                if let Some(mut child) = self.running.remove(&process) {
-                    child.kill()?;
-                    child.wait()?;
-                }
+                // Dropping the process kills it and waits for its exit.
+                self.running.remove(&process);
                 self.stopped.remove(&process);
                 continue;
             }
@@ -394,7 +353,10 @@ impl Cluster {
             }
             let stop = target.stopped.contains(&process);
             if stop != self.stopped.contains(&process) {
-                signal(&self.running[&process], if stop { Signal::STOP } else { Signal::CONT })?;
+                e2e::send_signal(
+                    self.running[&process].id(),
+                    if stop { Signal::STOP } else { Signal::CONT },
+                )?;
                 if stop {
                     self.stopped.insert(process)
                 } else {
@@ -411,24 +373,14 @@ impl Cluster {
         let all: Vec<Process> = self.running.keys().copied().collect();
         for process in all {
             let Some(child) = self.running.get_mut(&process) else { continue };
-            if let Some(status) = child.try_wait()? {
-                exits.push(format!(
-                    "{} exited unexpectedly ({status}): {}",
-                    process.name(),
-                    self.tail(process)
-                ));
+            if let Some(status) = child.status()? {
+                let tail = files::tail(&self.handle.process_dir(process).join("log"), LOG_TAIL_LINES);
+                exits.push(format!("{} exited unexpectedly ({status}): {tail}", process.name()));
                 self.stopped.remove(&process);
                 self.start(process)?;
             }
         }
         Ok(exits)
-    }
-
-    fn tail(&self, process: Process) -> String {
-        let text = std::fs::read(self.handle.process_dir(process).join("log")).unwrap_or_default();
-        let text = String::from_utf8_lossy(&text[text.len().saturating_sub(4096)..]).into_owned();
-        let lines: Vec<&str> = text.lines().collect();
-        lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join(" | ")
     }
 
     /// Copies the logs of all running daemons to a directory.
@@ -441,32 +393,5 @@ impl Cluster {
             )?;
         }
         Ok(())
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for child in self.running.values_mut() {
-            // The process may already have exited.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-}
-
-fn signal(child: &Child, signal: Signal) -> Result<()> {
-    let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw).context("invalid process ID")?;
-    Ok(kill_process(pid, signal)?)
-}
-
-/// Retries a command until a newly started daemon accepts it.
-fn until_ready<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let until = Instant::now() + READY_TIMEOUT;
-    loop {
-        match attempt() {
-            Err(e) if Instant::now() > until => return Err(e),
-            Err(_) => std::thread::sleep(Duration::from_millis(200)),
-            done => return done,
-        }
     }
 }

@@ -5,7 +5,6 @@
 //! lets the nemesis in `faults` execute a plan derived from the seed. The guests record a `history`.
 //! `verdict` checks it with the same `oracle` crate as the simulator, and `report` renders it as HTML.
 
-mod binaries;
 mod cluster;
 mod faults;
 mod history;
@@ -17,10 +16,13 @@ mod sandbox;
 mod verdict;
 mod workload;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::Parser;
+use e2e::binaries;
 use options::{EXIT_ERROR, EXIT_SKIPPED, Options};
 use std::process::ExitCode;
+
+const PROGRAMS: [&str; 4] = ["blockd", "metad", "blockctl", "forgetful"];
 
 fn main() -> ExitCode {
     match start(Options::parse()) {
@@ -54,29 +56,19 @@ fn outside(options: &Options) -> Result<u8> {
         println!("SKIPPED: {why}");
         return Ok(EXIT_SKIPPED);
     }
-    let binaries = binaries::find(options.binaries.as_deref(), options.release)?;
+    let profile = if options.release { "release" } else { "dev" };
+    let build = || binaries::build(profile, &format!("--quiet -p {}", PROGRAMS.join(" -p ")));
+    let bin_dir = std::path::absolute(options.binaries.clone().map_or_else(build, Ok)?)?;
+    for name in PROGRAMS {
+        ensure!(bin_dir.join(name).is_file(), "{} does not contain the program {name}", bin_dir.display());
+    }
     let out = options.out.clone();
     let out =
         out.unwrap_or_else(|| binaries::target_dir().join(format!("jepsen-like/seed-{}", options.seed)));
     let out = std::path::absolute(out)?;
     std::fs::create_dir_all(&out).with_context(|| out.display().to_string())?;
     let folder = sandbox::Folder::new()?;
-    let status = sandbox::run_inside(&[
-        "--seconds".into(),
-        (options.length_ms() / 1_000).to_string(),
-        "--seed".into(),
-        options.seed.to_string(),
-        "--nodes".into(),
-        options.nodes.to_string(),
-        "--shards".into(),
-        options.shards.to_string(),
-        "--binaries".into(),
-        binaries.display().to_string(),
-        "--out".into(),
-        out.display().to_string(),
-        "--inside".into(),
-        folder.0.display().to_string(),
-    ])?;
+    let status = sandbox::run_inside(&[("--binaries", &bin_dir), ("--out", &out), ("--inside", &folder.0)])?;
     let code = status.code().and_then(|c| u8::try_from(c).ok());
     Ok(code.unwrap_or(EXIT_ERROR))
 }

@@ -13,6 +13,7 @@ pub const EXIT_SKIPPED: u8 = 3;
 
 /// Inject faults into a cluster of real processes and check what its clients observed
 #[derive(Parser, Clone, Debug)]
+#[command(args_override_self = true)]
 pub struct Options {
     /// Duration of fault injection, in minutes
     #[arg(long, default_value_t = 5, conflicts_with = "seconds")]

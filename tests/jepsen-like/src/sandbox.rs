@@ -4,20 +4,13 @@
 //! removes their networks. The host's network is never modified.
 
 use anyhow::{Context, Result};
+use e2e::{Run, eventually, prerequisites};
+use signal_hook::consts::{SIGCHLD, SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
-use tokio::signal::unix::{SignalKind, signal};
+use std::process::{Command, ExitStatus, Stdio};
 
-/// The required commands, each with its Debian package.
-const TOOLS: [(&str, &str); 6] = [
-    ("ip", "iproute2"),
-    ("tc", "iproute2"),
-    ("nft", "nftables"),
-    ("unshare", "util-linux"),
-    ("nsenter", "util-linux"),
-    ("setpriv", "util-linux"),
-];
+const TOOLS: [&str; 6] = ["ip", "tc", "nft", "unshare", "nsenter", "setpriv"];
 const FOLDER: &str = "jepsen-like-";
 
 fn enter() -> Command {
@@ -30,25 +23,14 @@ fn enter() -> Command {
 
 /// Returns the reason why the sandbox cannot be created, if there is one.
 pub fn missing() -> Option<String> {
-    let have = |c: &str| {
-        std::env::var_os("PATH").is_some_and(|p| std::env::split_paths(&p).any(|d| d.join(c).is_file()))
-    };
-    if let Some((tool, package)) = TOOLS.iter().find(|(tool, _)| !have(tool)) {
-        return Some(format!("{tool} is not installed; run: apt-get install {package}"));
+    if let Some(packages) = prerequisites::missing_packages(&TOOLS) {
+        return Some(format!("programs are missing; run: apt-get install {packages}"));
     }
     // Try the kernel features that the run needs: veth, bridges, nftables and traffic shaping.
     let script = "ip link add v0 type veth peer name v1 && ip link add br0 type bridge && \
                   nft add table inet t && tc qdisc add dev v0 root tbf rate 1mbit burst 16kb latency 1s";
-    let tried = enter().args(["sh", "-c", script]).stdin(Stdio::null()).output();
-    match tried {
-        Ok(o) if o.status.success() => None,
-        Ok(o) => {
-            let stderr = String::from_utf8_lossy(&o.stderr);
-            let stderr = stderr.lines().next().unwrap_or("no error message").trim().to_owned();
-            Some(format!("cannot create network namespaces ({stderr}); run as root"))
-        }
-        Err(e) => Some(format!("setpriv: {e}")),
-    }
+    let error = enter().args(["sh", "-c", script]).stdin(Stdio::null()).run().err()?;
+    Some(format!("cannot create network namespaces; run as root: {error:#}").replace('\n', " "))
 }
 
 /// The cluster's temporary directory, which is removed on drop. Its path is short enough for Unix sockets.
@@ -67,16 +49,9 @@ impl Folder {
 impl Drop for Folder {
     fn drop(&mut self) {
         // Retry, because processes that write to the directory may still be exiting.
-        let until = Instant::now() + Duration::from_secs(10);
-        while let Err(e) = std::fs::remove_dir_all(&self.0) {
-            if e.kind() == std::io::ErrorKind::NotFound {
-                return;
-            }
-            if Instant::now() > until {
-                eprintln!("{} cannot be removed: {e}", self.0.display());
-                return;
-            }
-            std::thread::sleep(Duration::from_millis(50));
+        let remove = || if self.0.exists() { Ok(std::fs::remove_dir_all(&self.0)?) } else { Ok(()) };
+        if let Err(e) = eventually(10, remove) {
+            eprintln!("{} cannot be removed: {e:#}", self.0.display());
         }
     }
 }
@@ -94,26 +69,17 @@ fn remove_stale_dirs(parent: &Path) {
     }
 }
 
-/// Reruns this program inside the sandbox. SIGINT and SIGTERM kill it immediately.
-pub fn run_inside(args: &[String]) -> Result<ExitStatus> {
-    let me = std::env::current_exe().context("cannot locate this program")?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let mut child = enter().arg(me).args(args).stdin(Stdio::null()).spawn().context("setpriv")?;
-    runtime.block_on(watch(&mut child))
-}
-
-async fn watch(child: &mut Child) -> Result<ExitStatus> {
-    let (mut interrupt, mut end) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    let mut poll = tokio::time::interval(Duration::from_millis(50));
-    loop {
-        tokio::select! {
-            _ = poll.tick() => {
-                if let Some(status) = child.try_wait()? {
-                    return Ok(status);
-                }
-            }
-            _ = interrupt.recv() => break,
-            _ = end.recv() => break,
+/// Reruns this program inside the sandbox, with some options overridden. SIGINT and SIGTERM kill it immediately.
+pub fn run_inside(overrides: &[(&str, &Path)]) -> Result<ExitStatus> {
+    let mut command = enter();
+    command.arg(std::env::current_exe().context("cannot locate this program")?);
+    command.args(std::env::args_os().skip(1));
+    command.args(overrides.iter().flat_map(|(option, path)| [option.as_ref(), path.as_os_str()]));
+    let mut signals = Signals::new([SIGCHLD, SIGINT, SIGTERM])?;
+    let mut child = command.stdin(Stdio::null()).spawn().context("setpriv")?;
+    while signals.forever().next() == Some(SIGCHLD) {
+        if let Some(status) = child.try_wait()? {
+            return Ok(status);
         }
     }
     // Killing `unshare` kills process 1, and with it all others.

@@ -2,10 +2,11 @@
 //! threshold to 50%.
 
 use crate::cluster::ClusterHandle;
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use client::nbd_client::{Client, Settings};
 use client::uri::Uri;
-use std::process::{Child, Stdio};
+use e2e::Run;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// The lowest allowed full threshold. `DEFAULT` is the default.
@@ -41,7 +42,8 @@ pub struct Threshold {
     wanted: bool,
     /// The confirmed state, or `None` if the outcome of the last attempt is unknown.
     confirmed: Option<bool>,
-    attempt: Option<(bool, Child, Instant)>,
+    /// The running attempt, which returns the next value of `confirmed`.
+    attempt: Option<JoinHandle<Option<bool>>>,
     since: Instant,
 }
 
@@ -60,15 +62,11 @@ impl Threshold {
     /// Advances the change without blocking. Returns true if the default threshold is both wanted and
     /// confirmed.
     pub fn poll(&mut self) -> Result<bool> {
-        if let Some((full, child, since)) = &mut self.attempt {
-            let Some(status) = child.try_wait()? else {
-                if since.elapsed() > ATTEMPT_TIMEOUT {
-                    child.kill()?;
-                }
-                return Ok(false);
-            };
-            self.confirmed = status.success().then_some(*full);
-            self.attempt = None;
+        if let Some(attempt) = self.attempt.take_if(|attempt| attempt.is_finished()) {
+            self.confirmed = attempt.join().expect("an attempt does not panic");
+        }
+        if self.attempt.is_some() {
+            return Ok(false);
         }
         if self.confirmed == Some(self.wanted) {
             return Ok(!self.wanted);
@@ -77,19 +75,9 @@ impl Threshold {
             bail!("could not change the full threshold within {} s", CHANGE_TIMEOUT.as_secs());
         }
         let setting = if self.wanted { LOWERED } else { DEFAULT };
-        let mut c = self.handle.command(&["cluster", "config", "set", setting]);
-        let child = c.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        self.attempt = Some((self.wanted, child.context("blockctl")?, Instant::now()));
+        let mut set = self.handle.command(&["cluster", "config", "set", setting], ATTEMPT_TIMEOUT);
+        let wanted = self.wanted;
+        self.attempt = Some(std::thread::spawn(move || set.run().is_ok().then_some(wanted)));
         Ok(false)
-    }
-}
-
-impl Drop for Threshold {
-    fn drop(&mut self) {
-        if let Some((_, child, _)) = &mut self.attempt {
-            // The process may already have exited.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
     }
 }

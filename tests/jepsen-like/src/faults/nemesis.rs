@@ -118,14 +118,9 @@ impl Nemesis<'_> {
         }
         std::thread::sleep(VERIFY_DELAY);
         for volume in self.volumes {
-            let until = Instant::now() + REPAIR_TIMEOUT;
-            while let Err(e) = self.cluster.handle.verify_replicas(volume) {
-                if Instant::now() > until {
-                    self.history
-                        .anomaly(format!("{volume} was not repaired after corruption on n{node}: {e:#}"));
-                    break;
-                }
-                std::thread::sleep(RETRY_INTERVAL);
+            let verify = || self.cluster.handle.verify_replicas(volume);
+            if let Err(e) = e2e::eventually(REPAIR_TIMEOUT.as_secs(), verify) {
+                self.history.anomaly(format!("{volume} was not repaired after corruption on n{node}: {e:#}"));
             }
         }
         self.executed.push(ExecutedFault { from_us, to_us: micros(self.start), fault });

@@ -4,9 +4,10 @@
 //! The operator's commands run on the bridge and are never partitioned.
 
 use crate::faults::plan::TargetState;
-use anyhow::{Context, Result, bail};
+use anyhow::Result;
+use e2e::Run;
 use std::fmt::Write as _;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 /// The tc parameters of a slow link, whose rate is far below that of the guests' writes.
 const SLOW_LINK: [&str; 6] = ["rate", "2mbit", "burst", "16kb", "latency", "2s"];
@@ -27,23 +28,15 @@ pub fn command_on(node: u32) -> Command {
     c
 }
 
-fn run(c: &mut Command) -> Result<()> {
-    let out = c.stdin(Stdio::null()).output().with_context(|| format!("{c:?}"))?;
-    if !out.status.success() {
-        bail!("{c:?}: {}", String::from_utf8_lossy(&out.stderr).trim());
-    }
-    Ok(())
-}
-
 fn ip(words: &str) -> Result<()> {
-    run(Command::new("ip").args(words.split_whitespace()))
+    Command::new("ip").words(words).run().map(drop)
 }
 
 impl Network {
     /// Creates the network. Call this only inside the sandbox, because it mounts over `/run`.
     pub fn new(nodes: u32) -> Result<Network> {
         // `ip netns` stores its names in /run, so use a private one.
-        run(Command::new("mount").args(["-t", "tmpfs", "tmpfs", "/run"]))?;
+        Command::new("mount").words("-t tmpfs tmpfs /run").run()?;
         ip("link set lo up")?;
         ip("link add br0 type bridge")?;
         ip(&format!("addr add {}/24 dev br0", address(254)))?;
@@ -69,11 +62,11 @@ impl Network {
                 if slow {
                     tc.arg("tbf").args(SLOW_LINK);
                 }
-                run(&mut tc)?;
+                tc.run()?;
             }
             let (new, old) = (blocked_sources(target, n), blocked_sources(&self.applied, n));
             if new != old {
-                run(command_on(n).args(["nft", &rules(&new)]))?;
+                command_on(n).args(["nft", &rules(&new)]).run()?;
             }
         }
         self.applied = target.clone();

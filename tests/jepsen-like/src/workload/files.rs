@@ -1,15 +1,15 @@
 //! The file system workload. It repeatedly writes a new ext4 image through NBD in random order, reads it
 //! back, compares it, and checks it with e2fsck.
 
-use crate::cluster::output;
+use crate::cluster::limited;
 use crate::history::History;
 use crate::rng::Rng;
 use crate::workload::attachment::{Connector, Placement};
 use anyhow::{Context, Result};
 use client::nbd_client::{Client, Error};
+use e2e::Run;
 use nbd::client::Command as NbdCommand;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -134,16 +134,16 @@ impl Files<'_> {
             std::fs::write(source.join(format!("file{i}")), text)?;
         }
         std::fs::File::create(&path)?.set_len(SIZE)?;
-        let mut mkfs = Command::new("/sbin/mke2fs");
+        let mut mkfs = limited("/sbin/mke2fs", TOOL_TIMEOUT);
         mkfs.args(["-q", "-F", "-t", "ext4", "-d"]).args([&source, &path]);
-        output(&mut mkfs, TOOL_TIMEOUT).context("mke2fs")?;
+        mkfs.run().context("mke2fs")?;
         Ok(std::fs::read(path)?)
     }
 
     fn check(&self, bytes: &[u8]) -> Result<()> {
         let path = self.dir.join("back");
         std::fs::write(&path, bytes)?;
-        output(Command::new("/sbin/e2fsck").args(["-f", "-n"]).arg(&path), TOOL_TIMEOUT).context("e2fsck")?;
+        limited("/sbin/e2fsck", TOOL_TIMEOUT).args(["-f", "-n"]).arg(&path).run().context("e2fsck")?;
         Ok(())
     }
 }
