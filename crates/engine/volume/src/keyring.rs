@@ -6,7 +6,7 @@
 //!
 //! Invariant: no data of a guest or a job is read or written while the keyring is locked.
 
-use crate::io::reads::Part;
+use crate::io::parts::Part;
 use proto::keys::{BranchKeys, Cipher, DataKeyId};
 use proto::limits::BLOCK;
 use proto::{BranchId, ChunkIndex, Geometry, PageBuf, Payload};

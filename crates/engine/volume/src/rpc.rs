@@ -8,11 +8,8 @@
 //! duplicate response finds no entry and is ignored.
 
 use crate::clone::presence::SectionId;
-use crate::index::{DriveIx, OpId, Slot};
-use crate::io::reads::Segment;
-use crate::recovery::compare::RoundId;
-use crate::recovery::reconcile::ExtentKey;
-use crate::recovery::resync::AttemptId;
+use crate::index::{DriveIx, FetchId, OpId, Slot, SlotSet};
+use proto::limits::BLOCKS_PER_EXTENT;
 use proto::{BlockRange, ChunkIndex, Generation, JobId, Span, Time};
 use std::collections::BTreeMap;
 
@@ -191,4 +188,45 @@ impl Rpc {
 /// The delay before a request to metad is repeated: it doubles with each try, from 50 ms up to 1 s.
 pub(crate) fn backoff(tries: u32) -> Span {
     Span::millis((50 << tries.min(5)).min(1000))
+}
+
+/// A range of a fetch that is requested from one replica at a time.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Segment {
+    pub(crate) fetch: FetchId,
+    pub chunk: ChunkIndex,
+    pub(crate) range: BlockRange,
+    /// The replicas that failed to deliver the range in this pass.
+    pub tried: SlotSet,
+    pub(crate) second_pass: bool,
+    /// The number of reads in flight on the replica's drive when the segment was sent, including itself.
+    pub depth: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct RoundId {
+    pub chunk: ChunkIndex,
+    /// Unique within the session.
+    pub(crate) number: u64,
+}
+
+/// An extent in one generation. Extents are rewritten in the order of this key.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(crate) struct ExtentKey {
+    pub(crate) generation: Generation,
+    pub chunk: ChunkIndex,
+    pub(crate) extent: u32,
+}
+
+impl ExtentKey {
+    pub(crate) fn range(self) -> BlockRange {
+        BlockRange::new(self.extent * BLOCKS_PER_EXTENT, BLOCKS_PER_EXTENT)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct AttemptId {
+    pub chunk: ChunkIndex,
+    /// Unique within the session.
+    pub number: u64,
 }

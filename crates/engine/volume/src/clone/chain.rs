@@ -12,7 +12,7 @@
 
 use super::uncompared::UncomparedChoice;
 use crate::index::{Arena, LookupId, SearchId};
-use crate::io::reads::{Part, ReadData, covers, to_parts};
+use crate::io::parts::{Part, ReadData, covers, to_parts};
 use crate::io::split::ChunkRange;
 use crate::rpc::Token;
 use proto::control::{MetaRequest, MetaResponse};
@@ -127,7 +127,7 @@ struct Search {
 struct Segment {
     search: SearchId,
     level: usize,
-    range: BlockRange,
+    pub(crate) range: BlockRange,
     /// The replicas that failed to deliver the range in this round. `unknown` counts those that do not know
     /// the view, and `bad` the in-sync ones on which the blocks are corrupt.
     tried: Vec<ReplicaLocation>,

@@ -18,7 +18,8 @@ use super::presence::{DEEPEST, DepthScan, NOWHERE, Presence, SECTION_BLOCKS, Sec
 use crate::context::{Context, Phase};
 use crate::event::Effect;
 use crate::index::{Arena, DriveIx, FetchId, LookupId, OpId};
-use crate::io::reads::{Fetch, FetchKind, Part, Reads, covers, ranges_in, to_parts};
+use crate::io::parts::{FetchKind, Part, covers, ranges_in, to_parts};
+use crate::io::reads::{Fetch, Reads};
 use crate::io::requests::Requests;
 use crate::io::split::{ChunkRange, Piece, split_at_multiples};
 use crate::io::window::WriteWindow;

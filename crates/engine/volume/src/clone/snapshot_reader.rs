@@ -6,7 +6,7 @@
 
 use super::chain::{Chain, Output, Want, is_chain_token};
 use crate::index::{Arena, LookupId, RequestId};
-use crate::io::reads::{Part, to_read_pieces};
+use crate::io::parts::{Part, to_read_pieces};
 use crate::io::requests::push_empty;
 use crate::io::split::{Piece, PieceKind, Splitter};
 use crate::keyring::Keyring;

@@ -16,6 +16,7 @@ pub(crate) mod credits;
 pub(crate) mod flush;
 pub(crate) mod flush_pattern;
 pub(crate) mod op;
+pub(crate) mod parts;
 pub(crate) mod range_lock;
 pub(crate) mod read_load;
 pub(crate) mod reads;

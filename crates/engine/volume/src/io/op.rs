@@ -5,10 +5,10 @@
 //! [`Op::space`].
 
 use super::credits::Reservation;
-use super::reads::Part;
 use super::split::{Piece, PieceKind};
 use super::verify::Verification;
 use crate::index::{OpId, RequestId};
+use crate::io::parts::{Edge, Part};
 use crate::recovery::repair::Repair;
 use crate::request::{Finding, GuestError, ReadPiece};
 use proto::limits::BLOCK;
@@ -91,13 +91,6 @@ pub(super) struct LockState {
     pub dependents: Vec<OpId>,
     /// For a read: the number of operations that list it as a dependent.
     pub blockers: usize,
-}
-
-/// One end of an unaligned write.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Edge {
-    First,
-    Last,
 }
 
 impl Op {

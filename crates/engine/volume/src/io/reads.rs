@@ -9,79 +9,17 @@
 //!
 //! [`Requests`](super::requests::Requests) decides when the data may be returned to the guest.
 
-use super::op::Edge;
-use super::split::{ChunkRange, Piece, to_usize};
+use super::split::ChunkRange;
 use super::window::WriteWindow;
 use crate::clone::parents::Parents;
 use crate::context::Context;
 use crate::event::Notice;
 use crate::index::{Arena, FetchId, OpId, Slot, SlotSet};
-use crate::request::ReadPiece;
-use crate::rpc::Purpose;
+use crate::io::parts::{FetchKind, Part, ReadData, push_merged, to_parts};
+use crate::rpc::{Purpose, Segment};
 use proto::bugs::Bug;
-use proto::limits::BLOCK;
-use proto::message::{BlockState, Request, Run, View};
-use proto::record::Checksum;
-use proto::{BlockRange, BranchId, ChunkIndex, Payload, Version};
-
-/// Consecutive blocks in the same state, as returned by a read.
-#[derive(Clone, Debug)]
-pub(crate) struct Part {
-    pub range: BlockRange,
-    pub state: BlockState,
-    /// `None` unless the blocks hold data.
-    pub payload: Option<Payload>,
-    pub version: Version,
-    /// The branch that stores the data, if it was read through a chain of views. It determines the key.
-    pub level: Option<BranchId>,
-}
-
-impl Part {
-    pub fn without_data(range: BlockRange, state: BlockState) -> Part {
-        Part { range, state, payload: None, version: Version::ZERO, level: None }
-    }
-
-    pub fn is_bad(&self) -> bool {
-        self.state == BlockState::Bad
-    }
-}
-
-/// A replica's response to a read.
-pub(crate) struct ReadData {
-    pub runs: Vec<Run>,
-    pub checksums: Vec<Checksum>,
-    /// The blocks of the runs that hold data, in order.
-    pub payload: Payload,
-}
-
-impl ReadData {
-    /// Whether the response covers the range and matches its checksums. The local store has verified its own
-    /// data.
-    pub fn is_valid(&self, cluster: proto::ClusterId, range: BlockRange, local: bool) -> bool {
-        let data_runs = self.runs.iter().filter(|run| run.state == BlockState::Data);
-        let blocks = self.payload.blocks();
-        let intact = || {
-            (0..blocks)
-                .map(|block| Checksum::of(cluster, self.payload.block(block)))
-                .eq(self.checksums.iter().copied())
-        };
-        covers(&self.runs, range)
-            && data_runs.map(|run| run.count as usize).sum::<usize>() == blocks
-            && (local || intact())
-    }
-}
-
-/// The reason for a fetch.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum FetchKind {
-    Guest,
-    /// The old contents of an edge block of an unaligned write.
-    Edge(Edge),
-    /// A good copy, in this view, of a block that is bad on this replica. Never read from the parents.
-    Repair(Slot, View),
-    /// The parents' blocks, regardless of what the clone has.
-    Fill,
-}
+use proto::message::{BlockState, Request, View};
+use proto::{BlockRange, ChunkIndex};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Fetch {
@@ -94,19 +32,6 @@ pub(crate) struct Fetch {
     outstanding: u32,
     /// A replica that may have a good copy refused the read.
     refused: bool,
-}
-
-/// A range of a fetch that is requested from one replica at a time.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Segment {
-    fetch: FetchId,
-    pub chunk: ChunkIndex,
-    range: BlockRange,
-    /// The replicas that failed to deliver the range in this pass.
-    pub tried: SlotSet,
-    second_pass: bool,
-    /// The number of reads in flight on the replica's drive when the segment was sent, including itself.
-    pub depth: u32,
 }
 
 impl Segment {
@@ -283,57 +208,4 @@ impl Reads {
         }
         Some(fetch)
     }
-}
-
-/// Whether the runs add up to the length of the range.
-pub(crate) fn covers(runs: &[Run], range: BlockRange) -> bool {
-    runs.iter().map(|run| u64::from(run.count)).sum::<u64>() == u64::from(range.count)
-}
-
-/// Turns the runs that cover `range` into parts. With `data`, each run that holds data gets its slice.
-pub fn to_parts(range: BlockRange, runs: &[Run], data: Option<&Payload>) -> impl Iterator<Item = Part> {
-    let (mut next_block, mut payload_used) = (range.first, 0);
-    runs.iter().map(move |&Run { count, state, version, .. }| {
-        let range = BlockRange::new(next_block, count);
-        let payload =
-            data.filter(|_| state == BlockState::Data).map(|all| all.slice(payload_used, count as usize));
-        next_block += count;
-        payload_used += payload.as_ref().map_or(0, Payload::blocks);
-        Part { range, state, payload, version, level: None }
-    })
-}
-
-/// The maximal ranges within `range` whose runs are in one of these states.
-pub(crate) fn ranges_in(states: &[BlockState], range: BlockRange, runs: &[Run]) -> Vec<BlockRange> {
-    let mut ranges = vec![];
-    for part in
-        to_parts(range, runs, None).filter(|part| states.contains(&part.state) && part.range.count > 0)
-    {
-        push_merged(&mut ranges, part.range);
-    }
-    ranges
-}
-
-/// Appends a range, or extends the last one if the two are adjacent.
-fn push_merged(ranges: &mut Vec<BlockRange>, range: BlockRange) {
-    match ranges.last_mut() {
-        Some(last) if last.end() == range.first => last.count += range.count,
-        _ => ranges.push(range),
-    }
-}
-
-/// Trims the whole blocks that were read for a piece to the bytes that the guest requested.
-pub(crate) fn to_read_pieces(parts: Vec<Part>, piece: &Piece) -> Vec<ReadPiece> {
-    let to_u32 = |bytes: usize| u32::try_from(bytes).expect("a piece of a read is at most 1 MiB");
-    let (mut head, mut remaining) = (piece.head(), to_usize(piece.len));
-    let trim = |part: Part| {
-        let skip = std::mem::take(&mut head);
-        let len = (part.range.count as usize * BLOCK - skip).min(remaining);
-        remaining -= len;
-        match part.payload {
-            Some(payload) => ReadPiece::Data { payload, skip: to_u32(skip), len: to_u32(len) },
-            None => ReadPiece::Zero { bytes: to_u32(len) },
-        }
-    };
-    parts.into_iter().map(trim).collect()
 }

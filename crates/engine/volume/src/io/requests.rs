@@ -16,12 +16,12 @@
 use super::flush_pattern::FlushPattern;
 use super::op::{Op, OpKind, OpResult, Output, Owner};
 use super::range_lock::{Locker, RangeLock};
-use super::reads::{Part, to_read_pieces};
 use super::split::{Piece, PieceKind, Splitter, blocks_of, to_usize};
 use super::verify::Verification;
 use crate::context::{Context, Phase};
 use crate::event::Leases;
 use crate::index::{Arena, OpId, RequestId};
+use crate::io::parts::{Part, to_read_pieces};
 use crate::request::{Finding, GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 use proto::bugs::Bug;
 use proto::limits::{BLOCK, EXTENT};

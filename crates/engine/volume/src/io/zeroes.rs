@@ -7,9 +7,9 @@
 //! See `docs/internals/consistency.md#zeroes`.
 
 use super::op::Op;
-use super::reads::to_parts;
 use super::window::WriteWindow;
 use crate::context::{Context, TICK};
+use crate::io::parts::to_parts;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{BlockState, Run};
 use proto::{BlockRange, Generation, Time};

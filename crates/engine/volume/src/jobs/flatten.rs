@@ -20,7 +20,7 @@ use crate::clone::parents::{Inherited, Parents};
 use crate::context::Context;
 use crate::index::DriveIx;
 use crate::io::op::OpKind;
-use crate::io::reads::{Part, covers, ranges_in, to_parts};
+use crate::io::parts::{Part, covers, ranges_in, to_parts};
 use crate::io::requests::JobOpEnded;
 use crate::io::split::{ChunkRange, Piece, PieceKind, split_at_multiples};
 use crate::io::zeroes::ScanBudget;

@@ -13,7 +13,7 @@
 
 use super::{JobInputs, REQUEST_RETRY, WRITE_RETRY};
 use crate::context::Context;
-use crate::io::reads::{Part, covers, ranges_in};
+use crate::io::parts::{Part, covers, ranges_in};
 use crate::io::requests::JobOpEnded;
 use crate::io::split::{ChunkRange, Piece, PieceKind, Splitter, blocks_of, to_usize};
 use crate::request::GuestError;

@@ -18,7 +18,7 @@ use crate::context::{Context, Phase};
 use crate::event::Notice;
 use crate::index::{DriveIx, OpId, Slot, SlotSet};
 use crate::io::window::WriteWindow;
-use crate::rpc::Purpose;
+use crate::rpc::{Purpose, RoundId};
 use proto::ChunkIndex;
 use proto::message::{Fingerprint, Request};
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,13 +30,6 @@ const EXTENTS_PER_TICK: u64 = 65_536;
 const ROUND_COST: u64 = 256;
 /// The most pending chunks examined at once.
 const SCAN_LIMIT: usize = 256;
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct RoundId {
-    pub chunk: ChunkIndex,
-    /// Unique within the session.
-    number: u64,
-}
 
 #[derive(Clone, Debug)]
 struct Round {

@@ -17,9 +17,9 @@
 use super::fence::Recovery;
 use crate::context::{Context, Phase, TICK};
 use crate::index::{DriveIx, Slot, SlotSet, Table};
-use crate::io::reads::{ReadData, covers};
+use crate::io::parts::{ReadData, covers};
 use crate::io::window::{NewWrite, WriteWindow};
-use crate::rpc::Purpose;
+use crate::rpc::{ExtentKey, Purpose};
 use proto::bugs::Bug;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::{BlockState, Request, View};
@@ -30,20 +30,6 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The most extents that are read at once.
 const MAX_READING: usize = 32;
 const BLOCKS: usize = BLOCKS_PER_EXTENT as usize;
-
-/// An extent in one generation. Extents are rewritten in the order of this key.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) struct ExtentKey {
-    generation: Generation,
-    pub chunk: ChunkIndex,
-    extent: u32,
-}
-
-impl ExtentKey {
-    fn range(self) -> BlockRange {
-        BlockRange::new(self.extent * BLOCKS_PER_EXTENT, BLOCKS_PER_EXTENT)
-    }
-}
 
 #[derive(Clone, Debug)]
 enum Content {

@@ -10,7 +10,7 @@
 use crate::context::{Context, Phase};
 use crate::event::Notice;
 use crate::index::{DriveIx, OpId, Slot};
-use crate::io::reads::{FetchKind, Part};
+use crate::io::parts::{FetchKind, Part};
 use crate::io::window::NewWrite;
 use crate::rpc::Purpose;
 use proto::message::{BadBlock, BlockState, Request};

@@ -25,7 +25,7 @@ use crate::lifecycle::provision::Provisioner;
 use crate::membership::Change;
 use crate::membership::chunk::Replica;
 use crate::membership::failure_detector::FailureDetector;
-use crate::rpc::{Purpose, Token};
+use crate::rpc::{AttemptId, Purpose, Token};
 use proto::bugs::Bug;
 use proto::control::ChangeCause;
 use proto::message::{self, ChunkRecord, Request};
@@ -64,13 +64,6 @@ pub(crate) enum Step {
     Flushing,
     /// The promotion has been proposed to metad.
     Proposed,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct AttemptId {
-    pub chunk: ChunkIndex,
-    /// Unique within the session.
-    pub number: u64,
 }
 
 #[derive(Clone, Debug)]
